@@ -253,7 +253,7 @@ def measure(args, directory):
             data = directory / f"criteo-{seed}.tsv"
             flags = [f"--rows={rows}", f"--seed={seed}", f"--out={data}"]
             run(args.bin_dir / "downpour-gen", "criteo", *flags)
-            flags = ["--model=deepfm", "--hidden=64,32", "--shards=4", "--replicas=1"]
+            flags = ["--model=deepfm", "--set", "model.hidden=[64,32]", "job.shards=4"]
             flags += ["--coordinators", address, "--job", JOB, "--schema", schema, "--train", data]
             run(args.bin_dir / "downpour-worker", "train", *flags)
             return data

@@ -155,7 +155,7 @@ class Run:
             loss = loss_of(batch)
             # The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
             # A quiet stream consists of such batches.
-            (loss * (len(batch) / loader.options.batch_size)).backward()
+            (loss * (len(batch) / loader.options.train_options.batch_size)).backward()
             return loss
 
         with torch.enable_grad():

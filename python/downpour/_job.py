@@ -14,7 +14,13 @@ from downpour._base import _check, _device
 from downpour._base._signals import is_failure
 from downpour._evaluation import _evaluate, _retrieval
 from downpour._evaluation._progressive import ProgressiveValidation
-from downpour._training._loader import Loader, LoaderOptions, Validation, ValidationOptions
+from downpour._training._loader import (
+    Loader,
+    LoaderOptions,
+    TrainOptions,
+    Validation,
+    ValidationOptions,
+)
 from downpour._training._model import ExportArguments
 from downpour._training._optimizer import Optimizer, RuleSource
 from downpour._training._prefetch import OwnBatch, Prefetched, Unfinished
@@ -363,20 +369,22 @@ class Job:
         source = data if isinstance(data, Stream) else resolved.open(data, trains=train)
         options = LoaderOptions(
             train=bool(train),
-            batch_size=_check.integer("batch_size", batch_size, 1),
-            epochs=_check.integer("epochs", epochs, 1),
-            shuffle=bool(shuffle),
+            train_options=TrainOptions(
+                batch_size=_check.integer("batch_size", batch_size, 1),
+                epochs=_check.integer("epochs", epochs, 1),
+                shuffle=bool(shuffle),
+                seed=_check.integer("seed", seed, 0, 2**64 - 1),
+                pipeline_depth=_checked_depth(pipeline_depth),
+                restart_schedule=bool(restart_schedule),
+                allow_unlearnable=bool(allow_unlearnable),
+                log_dir=None if log_dir is None else _check.path("log_dir", log_dir),
+                log_every=_check.instance("log_every", log_every, str),
+            ),
             drop_last=bool(drop_last),
-            seed=_check.integer("seed", seed, 0, 2**64 - 1),
             # An empty tensor shows which GPU "cuda" stands for, and that it exists.
             device=None if device is None else torch.empty(0, device=_device.parse(device)).device,
-            pipeline_depth=_checked_depth(pipeline_depth),
             validation=None if validation is None else ValidationOptions.checked(validation),
             check_schema=bool(check_schema),
-            allow_unlearnable=bool(allow_unlearnable),
-            restart_schedule=bool(restart_schedule),
-            log_every=_check.instance("log_every", log_every, str),
-            log_dir=None if log_dir is None else _check.path("log_dir", log_dir),
             progress=progress,
             assists=validation is not None and not callable(validation.evaluate),
         )

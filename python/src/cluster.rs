@@ -126,7 +126,8 @@ impl Cluster {
         timeout: f64,
     ) -> PyResult<Job> {
         self.job(py, move |cluster| {
-            let job = cluster.job(&name).deadline(seconds(timeout)?);
+            let job =
+                cluster.job(&name).options(&JobOptions { timeout, ..JobOptions::default() })?;
             match checkpoint {
                 Some(location) => job.open_checkpoint(&location),
                 None => job.existing().evaluator().open(),

@@ -1,7 +1,6 @@
 //! The engine's training and evaluation loops, as seen by `job.loader`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
@@ -31,18 +30,11 @@ struct Options {
     has_metrics: bool,
     /// The argument of `Job.evaluate`.
     sampled: bool,
-    allow_unlearnable: bool,
-    batch_size: usize,
-    epochs: u64,
+    /// A loop that does not train uses only the batch size.
+    train_options: Json<TrainOptions>,
     /// The argument of `Loader.set_epoch`.
     first_epoch: Option<u64>,
-    shuffle: bool,
-    seed: u64,
-    pipeline_depth: Option<usize>,
     check_schema: bool,
-    log_dir: Option<PathBuf>,
-    log_every: String,
-    restart_schedule: bool,
     validation: Option<Json<ValidationOptions>>,
     assists: bool,
     sharing: Option<Json<Sharing>>,
@@ -77,6 +69,7 @@ impl Running {
         if !options.check_schema {
             features = features.unchecked();
         }
+        let Json(train_options) = options.train_options;
         state.end_manual()?;
         if !options.train {
             let checks = if options.has_metrics {
@@ -89,31 +82,18 @@ impl Running {
                 .checks(checks)
                 .sampled(options.sampled)
                 .shared(options.sharing.map(|Json(sharing)| sharing))
-                .batch_size(options.batch_size);
+                .batch_size(train_options.batch_size);
             return Ok(Self::Evaluating(Box::new((None, evaluation.start_during_step()?))));
         }
-        let allow_unlearnable = options.allow_unlearnable;
         let mut builder = job
             .train(paths, features)
-            .checks(CheckOptions { allow_unlearnable, ..CheckOptions::TRAINING })
             .on_nonfinite(state.on_nonfinite())
-            .options(&TrainOptions {
-                batch_size: options.batch_size,
-                epochs: options.epochs,
-                shuffle: options.shuffle,
-                seed: options.seed,
-                pipeline_depth: options.pipeline_depth,
-                restart_schedule: options.restart_schedule,
-                log_dir: options.log_dir,
-                log_every: options.log_every,
-            })?;
+            .options(&train_options)?;
         if let Some(Json(validation)) = options.validation {
             builder = builder
                 .validation(Validation { assists: options.assists, ..validation.validation()? });
         }
-        let Some(steps) =
-            shared.passes.lock().start(builder, options.first_epoch, options.epochs)?
-        else {
+        let Some(steps) = shared.passes.lock().start(builder, options.first_epoch)? else {
             return Ok(Self::Skipped);
         };
         state.begin_loader(&steps, look_ahead);

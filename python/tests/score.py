@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 
 directory, data = (argument for argument in sys.argv[1:] if argument != "--predictions")
 spec = json.load(open(f"{directory}/features.json"))
-if spec.get("model") not in ("lr", "wide-deep", "deepfm", "mf-bpr"):
+if spec.get("model") not in ("lr", "deepfm"):
     sys.exit(f"{directory} is not a built-in model; score it with `psctl predict`")
 dense_weights = {name[4:]: x for name, x in load_file(f"{directory}/dense.safetensors").items()}
 if spec.get("encoding") != 2:
@@ -450,9 +450,7 @@ x = [pooled(f) for f in spec["features"]]
 dense = np.concatenate([np.zeros((row_count, 0), np.float32)] + [numbers(n) for n in spec["numbers"]], 1)
 if spec["model"] == "lr":
     out = np.concatenate([*x, dense * dense_weights.get("numbers", 1)], 1).sum(1) + dense_weights["bias"]
-elif spec["model"] == "wide-deep":
-    out = mlp(np.concatenate([v[:, 1:] for v in x] + [dense], 1)) + sum(v[:, :1] for v in x) * shared
-elif spec["model"] == "deepfm":
+else:
     v = np.stack(x, 1)
     pairs = (v[:, :, 1:].sum(1) ** 2 - (v[:, :, 1:] ** 2).sum(1)).sum(1, keepdims=True) / 2
     out = (
@@ -460,13 +458,10 @@ elif spec["model"] == "deepfm":
         + (v[:, :, 0].sum(1, keepdims=True) + pairs) * shared
         + (dense @ dense_weights["numbers"] if "numbers" in dense_weights else 0)
     )
-else:  # mf-bpr
-    out = (x[0] * x[1]).sum(1)
 out = out.reshape(row_count, -1)
-if spec["model"] != "mf-bpr":
-    for at, label in enumerate(spec.get("schema", {}).get("label", [])):
-        out[:, at] += np.log(label.get("negative_sampling_rate", 1))
-if "--predictions" in sys.argv and spec["model"] != "mf-bpr":
+for at, label in enumerate(spec.get("schema", {}).get("label", [])):
+    out[:, at] += np.log(label.get("negative_sampling_rate", 1))
+if "--predictions" in sys.argv:
     if not binary:
         sys.exit(f"{directory}/features.json has no objectives; export the model again, or omit --predictions")
     out = np.where(binary, np.exp(-np.logaddexp(0, -out)), out)

@@ -214,9 +214,10 @@ def train_builtin(directory: Path, schema: str, data: Path, *flags: str) -> dict
     """Trains the DeepFM job "ctr" with two workers and `directory / "checkpoints"`."""
     (directory / "schema.toml").write_text(schema)
     command = [rust_programs() / "psctl", "local", "--coordinators=1", "--servers=1", "-o", "json"]
-    command += ["--", "train", "--job=ctr", "--model=deepfm", "--hidden=8", "--shards=2", *flags]
+    command += ["--", "train", "--job=ctr", "--model=deepfm", *flags]
+    command += ["--set", "model.hidden=[8]", "job.shards=2"]
     command += [f"--schema={directory}/schema.toml", f"--train={data}", "--batch-size=50"]
-    command += [f"--checkpoint-to=file://{directory}/checkpoints"]
+    command += [f"--checkpoints=file://{directory}/checkpoints"]
     return json.loads(subprocess.check_output(command))
 
 

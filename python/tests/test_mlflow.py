@@ -297,8 +297,8 @@ def test_a_late_server_gets_everything(cluster, name, experiment, tmp_path, monk
 def test_builtin_workers_share_one_run(experiment, tmp_path):
     data = write_clicks(tmp_path / "clicks.parquet", 2000)
     schema = "dim = 4\n[[key]]\ncolumn = 't'\n[[label]]\ncolumn = 'click'"
-    flags = [f"--test={data}", "--log-every=3steps", "--eval-every=1epoch", f"--eval-data={data}"]
-    train_builtin(tmp_path, schema, data, *flags, "--epochs=1", "--dropout=0.1")
+    flags = [f"--test={data}", "--set", "train.log_every=3steps", f"data.validation={data}"]
+    train_builtin(tmp_path, schema, data, *flags, "--epochs=1", "--set=model.dropout=0.1")
     report = train_builtin(tmp_path, schema, data, *flags, "--epochs=2")
     run = experiment.run()
     expected = {"model": "deepfm", "epochs": "1", "dropout": "0.1"}

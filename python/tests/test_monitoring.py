@@ -91,10 +91,10 @@ class Cluster:
     def training(self) -> Iterator[subprocess.Popen]:
         data = ROOT / "data/datasets/adult"
         command = [rust_programs() / "downpour-worker", "train", self.flag, "--job=team/adult"]
-        command += ["--model=lr", "--replicas=2", "--shards=6", "--epochs=100000"]
+        command += ["--model=lr", "--epochs=100000", "--set", "job.replicas=2", "job.shards=6"]
         command += [f"--schema={data}.toml", f"--train={data}/train.parquet"]
-        command += [f"--eval-data={data}/test.parquet", "--eval-every=1epoch"]
-        command += [f"--checkpoint-to=file://{self.directory}/saved", "--checkpoint-every=5s"]
+        command += ["--set", f"data.validation={data}/test.parquet", "job.checkpoint_every=5s"]
+        command += [f"--checkpoints=file://{self.directory}/saved"]
         with running(*command) as worker:
             yield worker
 
@@ -105,8 +105,8 @@ class Cluster:
         folder.mkdir()
         shutil.copy(data / "test.parquet", folder)
         command = [rust_programs() / "downpour-worker", "train", self.flag, "--job=team/stream"]
-        command += ["--model=lr", f"--schema={data}.toml", f"--train={folder}", "--stream=follow"]
-        with running(*command, "--window=1s") as worker:
+        command += ["--model=lr", f"--schema={data}.toml", f"--train={folder}"]
+        with running(*command, "--set=stream.window=1s") as worker:
             yield worker
 
     def job(self) -> dict[str, Any]:

@@ -573,8 +573,8 @@ def test_rust_worker_catches_up_and_scores(cluster, tmp_path, folder):
     schema = tmp_path / "schema.toml"
     schema.write_text('dim = 2\n[[key]]\ncolumn = "key"\n[[label]]\ncolumn = "click"\n')
     command = [rust_programs() / "downpour-worker", "train", "--job=rust-stream", "--model=lr"]
-    command += [f"--coordinators={cluster.address}", f"--schema={schema}", "--shards=2"]
-    command += [f"--train={folder.path}", "--stream=catch-up", "--batch-size=128"]
+    command += [f"--coordinators={cluster.address}", f"--schema={schema}", "--set=job.shards=2"]
+    command += [f"--train={folder.path}", "--set=stream.follow=false", "--batch-size=128"]
     for _ in range(2):
         folder.add_clicks()
         subprocess.run(command, check=True)

@@ -12,7 +12,9 @@
 
 use std::fmt::Write as _;
 
-use downpour::{Adagrad, Adam, Cluster, Features, Paths, Pooling, Result, Step, Table};
+use downpour::{
+    Adagrad, Adam, Cluster, Features, Paths, Pooling, Result, Step, Table, TrainOptions,
+};
 use tch::nn::{self, Module};
 use tch::{Device, Kind, Tensor};
 
@@ -44,8 +46,8 @@ fn main() -> Result<()> {
         .label("click")
         .weight("w");
     let paths = Paths::new([train.display().to_string()]);
-    let mut steps =
-        job.train(paths, features).batch_size(256).epochs(6).pipeline_depth(2).start()?;
+    let options = TrainOptions { batch_size: 256, epochs: 6, ..TrainOptions::default() };
+    let mut steps = job.train(paths, features).options(&options)?.start()?;
 
     while let Some(step) = steps.next()? {
         // Keys chosen during the step can be looked up too. Their gradients are merged with those

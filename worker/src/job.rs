@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use crate::signals::STOP;
 use crate::tensor::dense::{DenseVariable, Statistic, floats};
 use crate::tensor::rows::{Gather, Leaf};
 use crate::{
-    Checkpoints, Error, Features, ModelSpec, OptimizerSpec, Report, Result, RolledBack, Schema,
+    Error, Features, JobOptions, ModelSpec, OptimizerSpec, Report, Result, RolledBack, Schema,
     Signature, Source, Step, Table, TableHandle, Transport, engine,
 };
 
@@ -25,8 +26,11 @@ pub(crate) const BATCH_NORM_MOMENTUM: f32 = 0.1;
 /// # Example
 ///
 /// ```no_run
-/// let cluster = downpour::Cluster::connect("10.0.0.1:7070,10.0.0.2:7070")?;
-/// let job = cluster.job("ctr").replicas(2).open()?;
+/// use downpour::{Cluster, JobOptions};
+///
+/// let cluster = Cluster::connect("10.0.0.1:7070,10.0.0.2:7070")?;
+/// let options = JobOptions { replicas: Some(2), ..JobOptions::default() };
+/// let job = cluster.job("ctr").options(&options)?.open()?;
 /// # Ok::<(), downpour::Error>(())
 /// ```
 #[derive(Clone)]
@@ -87,22 +91,11 @@ pub struct JobBuilder {
 
 forward!(JobBuilder {
     setters {
-        fn shards(shards: u32);
-        fn replicas(replicas: u32);
-        fn min_in_sync(min_in_sync: u32);
-        fn seed(seed: u64);
-        fn seed_if_new(seed: u64);
-        fn compression(compresses: bool);
-        fn staleness_correction(corrects: bool);
         fn existing();
         fn worker_name(name: impl Into<String>);
-        fn deadline(deadline: Duration);
         fn transport(transport: Transport);
         fn evaluator();
-        fn checkpoints(checkpoints: Checkpoints);
-        fn start_over();
-        fn warm_start(warm_start: crate::WarmStart);
-        fn worker(index: usize);
+        fn expect(model: ModelSpec, shapes: BTreeMap<String, engine::VariableShape>);
     }
 });
 
@@ -111,7 +104,7 @@ impl JobBuilder {
     ///
     /// # Errors
     /// Fails if an option is invalid.
-    pub fn options(mut self, options: &downpour_engine::options::JobOptions) -> Result<Self> {
+    pub fn options(mut self, options: &JobOptions) -> Result<Self> {
         self.inner = self.inner.options(options)?;
         Ok(self)
     }
@@ -330,7 +323,7 @@ impl Job {
     /// `[keys.len(), dim]` that does not track gradients.
     ///
     /// # Errors
-    /// Fails if the pull does not complete within [`JobBuilder::deadline`].
+    /// Fails if the pull does not complete within the job's `timeout`.
     pub fn rows(&self, table: &TableHandle, keys: &[u64]) -> Result<tch::Tensor> {
         let (rows, gather) = self.inner.rows(table, keys)?;
         let leaf = Leaf::new(rows.keys, rows.values, table.dim(), tch::Device::Cpu, false)?;

@@ -15,7 +15,7 @@
 //! and retries, and `downpour-data` handles files and hashing.
 //!
 //! ```no_run
-//! use downpour::{Adagrad, Adam, Cluster, Features, Parquet, Pooling, Step, Table};
+//! use downpour::{Adagrad, Adam, Cluster, Features, Parquet, Pooling, Step, Table, TrainOptions};
 //! use tch::nn::Module;
 //! use tch::{Device, Reduction, Tensor, nn};
 //!
@@ -37,7 +37,8 @@
 //!     .dense(["price"])
 //!     .label("click");
 //! let train = job.train(Parquet::glob("train/*.parquet"), features);
-//! let mut steps = train.batch_size(512).pipeline_depth(2).start()?;
+//! let options = TrainOptions { batch_size: 512, ..TrainOptions::default() };
+//! let mut steps = train.options(&options)?.start()?;
 //! while let Some(step) = steps.next()? {
 //!     let (logits, labels) = (predict(&step), step.labels());
 //!     let loss =
@@ -70,14 +71,15 @@ mod tensor;
 mod train;
 
 pub use downpour_engine::metrics::{self, Report, Scores};
+pub use downpour_engine::options::{JobOptions, StreamingOptions, TrainOptions, ValidationOptions};
 pub use downpour_engine::{
-    self as engine, Adagrad, Adam, AdamW, Age, BestScore, CheckOptions, Checkpoints, DataCheck,
-    Dataset, Encoded, Error as EngineError, Event, Every, Eviction, Features, FileSpec, Ftrl, Init,
+    self as engine, Adagrad, Adam, AdamW, Age, BestScore, CheckOptions, DataCheck, Dataset,
+    Encoded, Error as EngineError, Event, Every, Eviction, Features, FileSpec, Ftrl, Init,
     LabelUse, Length, LoopReport, LrDecay, ModelSpec, Momentum, Monitor, NonFinite, OnNonFinite,
     OptimizerSpec, OutputKind, Parquet, Paths, Plateau, Pooling, Position, RmsProp, RolledBack,
     RowFormat, RowwiseAdagrad, Schedule, Schema, Sgd, Sharing, Signature, Source, Staleness, Start,
     StartPosition, Storage, StreamOptions, Streaming, Table, TableHandle, Targets, Timing,
-    Transport, Validation, ValidationSummary, WarmStart, signature,
+    Transport, Validation, ValidationSummary, signature,
 };
 pub use downpour_model::{BuiltIn, Network};
 pub use error::{Error, Result};

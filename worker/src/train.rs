@@ -1,12 +1,11 @@
-use std::path::PathBuf;
 use std::time::Duration;
 
 use tch::{Device, Kind, Tensor};
 
 use crate::step::Context;
 use crate::{
-    Event, Every, Features, Job, OnNonFinite, Paths, Position, Result, Source, Staleness,
-    StartPosition, Step, Streaming, Validation, ValidationSummary, engine, handle_signals,
+    Event, Features, Job, OnNonFinite, Paths, Position, Result, Source, Staleness, StartPosition,
+    Step, Streaming, TrainOptions, Validation, ValidationSummary, engine, handle_signals,
 };
 
 /// Returns a source for [`Job::train`] that grows: `kafka://BROKERS/TOPIC`, a Delta table or a
@@ -21,10 +20,11 @@ pub fn stream(path: &str, options: Streaming) -> Paths {
 /// # Example
 ///
 /// ```no_run
-/// # use downpour::{Features, Job, Parquet, Result, Step};
+/// # use downpour::{Features, Job, Parquet, Result, Step, TrainOptions};
 /// # fn train(job: &Job, features: Features, loss: impl Fn(&Step) -> tch::Tensor) -> Result<()> {
 /// let data = Parquet::glob("train/*.parquet");
-/// let mut steps = job.train(data, features).batch_size(512).epochs(3).start()?;
+/// let options = TrainOptions { batch_size: 512, epochs: 3, ..TrainOptions::default() };
+/// let mut steps = job.train(data, features).options(&options)?.start()?;
 /// while let Some(step) = steps.next()? {
 ///     let loss = loss(&step);
 ///     step.backward(&loss)?.push()?;
@@ -41,7 +41,8 @@ pub struct TrainBuilder {
 }
 
 impl Job {
-    /// Returns a builder for a training loop over `source`.
+    /// Returns a builder for a training loop over `source`, which the job's workers share. See
+    /// [`downpour_engine::Job::train`].
     pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
         let inner = self.inner.train(source, features.clone());
         TrainBuilder { inner, job: self.clone(), features, device: Device::Cpu }
@@ -50,19 +51,9 @@ impl Job {
 
 forward!(TrainBuilder {
     setters {
-        fn batch_size(samples: usize);
-        fn epochs(epochs: u64);
-        fn pipeline_depth(depth: usize);
-        fn in_order(in_order: bool);
-        fn seed(seed: u64);
-        fn shuffle(shuffle: bool);
         fn on_nonfinite(on_nonfinite: OnNonFinite);
-        fn out(dir: impl Into<PathBuf>);
-        fn log_every(every: Every);
-        fn dynamic_sharding();
         fn validation(validation: Validation);
-        fn restart_schedule(restart: bool);
-        fn checks(options: crate::CheckOptions);
+        fn label_use(labels: crate::LabelUse);
     }
 });
 
@@ -71,7 +62,7 @@ impl TrainBuilder {
     ///
     /// # Errors
     /// Fails if an option is invalid.
-    pub fn options(mut self, options: &downpour_engine::options::TrainOptions) -> Result<Self> {
+    pub fn options(mut self, options: &TrainOptions) -> Result<Self> {
         self.inner = self.inner.options(options)?;
         Ok(self)
     }
@@ -89,7 +80,7 @@ impl TrainBuilder {
     ///
     /// # Errors
     /// Fails if the features or options are invalid, if the data cannot be opened or fails its
-    /// [checks](TrainBuilder::checks), or if it differs from that of the job's other workers.
+    /// [checks](TrainBuilder::label_use), or if it differs from that of the job's other workers.
     pub fn start(self) -> Result<Steps> {
         self.job.set_last_training(self.features, self.device);
         let inner = self.inner.start()?;

@@ -23,7 +23,8 @@ const DEMO: &str = "local --coordinators 3 --servers 2 --workers 2 --replicas 2 
                     train --model deepfm --schema data/datasets/census-income.toml \
                     --train data/datasets/census-income/train.parquet \
                     --test data/datasets/census-income/test.parquet --batch-size 512 --epochs 3 \
-                    --hidden 64,32 --lr-table 0.02 --initial-accumulator 0.01 --lr-dense 0.002";
+                    --set model.hidden=[64,32] sparse.lr=0.02 sparse.initial_accumulator=0.01 \
+                    dense.lr=0.002";
 
 pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
     eprintln!(

@@ -65,7 +65,7 @@ const IN_PARALLEL: [&str; 2] = ["--numprocesses=2", "--dist=loadfile"];
 
 /// The `psctl` arguments that train a small model with the Rust worker, up to the device's name.
 const RUST_ON_DEVICE: &str = "local --coordinators 1 --servers 1 --workers 1 -o json -- \
-    train --model deepfm --schema data/datasets/adult.toml --batch-size 256 --hidden 32 \
+    train --model deepfm --schema data/datasets/adult.toml --batch-size 256 --set model.hidden=[32] \
     --train data/datasets/adult/train.parquet --test data/datasets/adult/test.parquet --device";
 /// That model reaches about 0.91 on the CPU.
 const RUST_AUC_MIN: f64 = 0.89;

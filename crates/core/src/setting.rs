@@ -9,7 +9,7 @@
 //! use downpour_core::setting::{Setting, set_wording};
 //!
 //! let fix = || format!("use {} to start over", Setting::Fresh);
-//! assert_eq!(fix(), "use `JobBuilder::start_over` to start over");
+//! assert_eq!(fix(), "use `JobOptions::fresh` to start over");
 //! set_wording(|setting| (setting == Setting::Fresh).then(|| "--fresh".into()));
 //! assert_eq!(fix(), "use --fresh to start over");
 //! ```
@@ -112,28 +112,30 @@ impl Setting<'_> {
     fn in_rust(self) -> String {
         let words = match self {
             Self::Job => "the name in `Cluster::job`",
-            Self::Fresh => "`JobBuilder::start_over`",
-            Self::WorkerIndex => "`JobBuilder::worker`",
-            Self::Checkpoints => "`JobBuilder::checkpoints`",
+            Self::Fresh => "`JobOptions::fresh`",
+            Self::WorkerIndex => "`JobOptions::worker`",
+            Self::Checkpoints => "`JobOptions::checkpoints`",
             Self::Model => "the `ModelSpec`",
             Self::ModelOption(name) | Self::Named(name) => &format!("`{name}`"),
-            Self::WarmStart => "`JobBuilder::warm_start`",
-            Self::WarmStartFrom(source) => &format!("`WarmStart::new({source:?})`"),
-            Self::WarmStartVariables => "`WarmStart::variables`",
-            Self::WarmStartPattern(pattern) => &format!("{pattern:?} in `WarmStart::variables`"),
-            Self::WarmStartOverlap => "`WarmStart::overlap`",
+            Self::WarmStart => "`JobOptions::warm_start`",
+            Self::WarmStartFrom(source) => &format!("{source:?} as `JobOptions::warm_start`"),
+            Self::WarmStartVariables => "`JobOptions::warm_start_variables`",
+            Self::WarmStartPattern(pattern) => {
+                &format!("{pattern:?} in `JobOptions::warm_start_variables`")
+            }
+            Self::WarmStartOverlap => "`JobOptions::warm_start_overlap`",
             Self::Freeze => "`OptimizerSpec::frozen`",
             Self::StreamStart => "`StreamOptions::start`",
             Self::KafkaProperties => "`StreamOptions::properties`",
             Self::SchemaRegistry => "`StreamOptions::schema_registry`",
             Self::SkipRewrites => "`StreamOptions::skip_rewrites`",
             Self::LearningRate => "the optimizer's `lr`",
-            Self::RestartSchedule => "`TrainBuilder::restart_schedule`",
+            Self::RestartSchedule => "`TrainOptions::restart_schedule`",
             Self::ConstantSchedule => "`LrDecay::Constant`",
             Self::Monitor => "`Validation::monitor`",
             Self::Patience => "`Validation::patience`",
             Self::PlateauFloor => "`Plateau::floor`",
-            Self::AllowUnlearnable => "`CheckOptions::allow_unlearnable`",
+            Self::AllowUnlearnable => "`TrainOptions::allow_unlearnable`",
             Self::MaxMalformed => "`Streaming::max_malformed`",
             Self::ExportData => "`Options::data`",
             Self::WeightsOnly => "`Options::weights_only`",

@@ -30,7 +30,6 @@ mod versions;
 mod warm_start;
 mod warnings;
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -109,7 +108,7 @@ struct Inner {
     open_steps: Arc<AtomicUsize>,
     /// Pushes of finished steps that have not taken effect yet.
     in_flight: InFlight,
-    /// The task state of each loop that uses dynamic sharding.
+    /// The task state of each loop that reads training data.
     tasks: Mutex<Vec<Weak<Tasks>>>,
     /// Loops that have not yet reported their completed tasks.
     active_loops: InFlight,
@@ -148,8 +147,6 @@ pub(crate) struct TrainProgress {
     pub(crate) clock: u64,
     /// Number of samples.
     pub(crate) samples: u64,
-    /// The output directory of the last loop.
-    pub(crate) out: Option<PathBuf>,
 }
 
 /// The variables that this process has registered for the job.
@@ -348,7 +345,7 @@ impl Job {
     /// returned [`Gather`] arranges the rows in the order of `keys`.
     ///
     /// # Errors
-    /// Fails if the pull does not complete within [`JobBuilder::deadline`].
+    /// Fails if the pull does not complete within the job's `timeout`.
     pub fn rows(&self, table: &TableHandle, keys: &[u64]) -> Result<(Rows, Gather)> {
         Rows::fetch(table, keys, |keys| {
             self.cluster().block_on(lookup(self.session(), table, keys))?
@@ -359,7 +356,7 @@ impl Job {
     /// row-major `[keys, dim]` matrix for each. A table may appear once, and its keys are unique.
     ///
     /// # Errors
-    /// Fails if the pull does not complete within [`JobBuilder::deadline`].
+    /// Fails if the pull does not complete within the job's `timeout`.
     pub fn pull(&self, tables: &[(&TableHandle, &[u64])]) -> Result<Vec<Vec<f32>>> {
         self.pull_with(tables, PullOptions::default())
     }
@@ -488,7 +485,7 @@ impl Job {
     }
 
     /// Schedules periodic checkpoints, if configured. An identical existing schedule is left
-    /// unchanged. Training loops with dynamic sharding call this when they start.
+    /// unchanged. Training loops call this when they start.
     ///
     /// # Errors
     /// Fails if the coordinators reject the schedule.
@@ -521,7 +518,7 @@ impl Job {
         Ok(self.cluster().block_on(coordinators.schedule_checkpoints(job, schedule))??)
     }
 
-    /// Takes a checkpoint in the [configured location](JobBuilder::checkpoints), waits until it is
+    /// Takes a checkpoint in the configured location, waits until it is
     /// complete and returns its name. Returns `None` if checkpoints are not configured.
     ///
     /// # Errors

@@ -1,14 +1,16 @@
-//! The options that users set, with their defaults and checks. The worker's flags and the keywords
-//! of the Python package only fill these structs.
+//! The options that users set, with their defaults and checks.
 //!
-//! A new field must reach both. The worker names every field, so it does not compile without it,
-//! and `python/tests/test_options.py` compares the keywords with [`defaults`].
+//! An option has one name. The builders take these structs whole, the worker reads them from its
+//! TOML file, and the Python package has a keyword for each field, which
+//! `python/tests/test_options.py` compares with [`defaults`].
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use downpour_core::protocol::consistency::Consistency;
 use downpour_core::setting::Setting;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -18,41 +20,52 @@ use crate::{
     Streaming, TrainBuilder, Validation, WarmStart,
 };
 
-/// How a worker joins a job. The methods of [`JobBuilder`] have the details.
+/// How a worker joins a job. See [`JobBuilder::options`].
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct JobOptions {
-    /// The index of this worker.
+    /// The index of this worker, which is then listed as `worker-<index>`. Worker 0 is the chief.
+    /// Default: 0.
     pub worker: Option<usize>,
-    /// The number of shards. `None` accepts that of an existing job, as for the next three fields.
+    /// The number of shards of every variable. This field and the next three cannot change, and
+    /// `None` accepts the value of an existing job. Default for a new job: 64.
     pub shards: Option<u32>,
-    /// The number of replicas per shard.
+    /// The number of replicas per shard, including the primary. Default for a new job: 1.
     pub replicas: Option<u32>,
-    /// The number of in-sync replicas that a push needs.
+    /// The number of in-sync replicas that a push needs. Default for a new job: 1.
     pub min_in_sync: Option<u32>,
-    /// The seed of the rows' initial values.
+    /// The seed of the rows' initial values. Default for a new job: 0.
     pub seed: Option<u64>,
-    /// The consistency mode. `None` leaves it unchanged.
+    /// The consistency mode, such as `async` or `ssp(2)`. Default: unchanged.
     pub consistency: Option<String>,
-    /// `on`, `off`, or `auto`, which compresses unless the cluster is on this machine.
+    /// Whether training steps pull and push with fewer bits (docs/guides/network.md): `on`, `off`,
+    /// or by default `auto`, which compresses unless the cluster is on this machine.
     pub compression: String,
-    /// Whether the rules for many workers apply.
+    /// Whether the rules for many workers apply: the ramp, corrected rates and averaged weights
+    /// (docs/guides/tuning.md). Default: true.
     pub staleness_correction: bool,
-    /// The seconds that a pull or a push may take.
+    /// The seconds that a pull or the acknowledgment of a push may take. Default: 60.
     pub timeout: f64,
-    /// Whether to discard an existing job.
+    /// Whether to delete an existing job and start from scratch. Checkpoints are kept but not
+    /// loaded. The chief resets the job once the previous workers have exited, and the others then
+    /// join it. Default: false.
     pub fresh: bool,
-    /// The location of the checkpoints.
+    /// The location of the checkpoints: a directory or `s3://bucket/prefix`. If the cluster does
+    /// not have the job or has lost all its shards, [`JobBuilder::open`] restores it from the
+    /// latest complete checkpoint there. Default: none.
     pub checkpoints: Option<String>,
-    /// The interval between checkpoints.
+    /// The [interval](Every) between the starts of two checkpoints. Default: `10m`.
     pub checkpoint_every: String,
-    /// The number of checkpoints to keep. 0 keeps all.
+    /// The number of most recent checkpoints to keep. 0 keeps all. Default: 3.
     pub keep_checkpoints: u32,
-    /// The source of a warm start.
+    /// A [job, checkpoint or export](Cluster::saved_model) from which a new job takes its
+    /// variables and its seed. [`Job::finish_warm_start`](crate::Job::finish_warm_start) copies
+    /// them once per job. A job that has other weights needs `fresh`. Default: none.
     pub warm_start: Option<String>,
-    /// The patterns of the variables to take from it.
+    /// The variables to take: names in which `*` matches any text. A pattern that starts with `!`
+    /// excludes variables. Default: every variable whose name, shape and meaning match.
     pub warm_start_variables: Vec<String>,
-    /// Whether to take the common part of variables whose sizes differ.
+    /// Whether to take the common part of variables whose sizes differ. Default: false.
     pub warm_start_overlap: bool,
 }
 
@@ -80,21 +93,25 @@ impl Default for JobOptions {
 }
 
 impl JobOptions {
-    /// Returns the schedule of checkpoints, if there is a location.
+    /// Checks the options without a cluster.
     ///
     /// # Errors
-    /// Fails with [`Error::Usage`] if the interval is invalid.
-    pub fn checkpoints(&self) -> Result<Option<Checkpoints>> {
+    /// Fails with [`Error::Usage`], which names an invalid option.
+    pub fn check(&self) -> Result<()> {
+        self.checkpoints()?;
+        self.warm_start()?;
+        self.consistency()?;
+        self.compression()?;
+        self.timeout().map(drop)
+    }
+
+    pub(crate) fn checkpoints(&self) -> Result<Option<Checkpoints>> {
         let every = parse("checkpoint_every", &self.checkpoint_every)?;
         let keep = self.keep_checkpoints;
         Ok(self.checkpoints.clone().map(|to| Checkpoints { to, every, keep }))
     }
 
-    /// Returns the warm start, if there is a source.
-    ///
-    /// # Errors
-    /// Fails with [`Error::Usage`] if its other options are set without a source.
-    pub fn warm_start(&self) -> Result<Option<WarmStart>> {
+    pub(crate) fn warm_start(&self) -> Result<Option<WarmStart>> {
         let variables = self.warm_start_variables.clone();
         let overlap = self.warm_start_overlap;
         match self.warm_start.clone() {
@@ -104,59 +121,61 @@ impl JobOptions {
             None => Ok(None),
         }
     }
-}
 
-impl JobBuilder {
-    /// Applies all options at once.
-    ///
-    /// # Errors
-    /// Fails with [`Error::Usage`], which names an invalid option.
-    pub fn options(mut self, options: &JobOptions) -> Result<Self> {
-        let deadline = Duration::try_from_secs_f64(options.timeout);
-        self = self.deadline(deadline.map_err(|error| invalid("timeout", error))?);
-        self = self.staleness_correction(options.staleness_correction);
-        self = set(self, Self::worker, options.worker);
-        self = set(self, Self::shards, options.shards);
-        self = set(self, Self::replicas, options.replicas);
-        self = set(self, Self::min_in_sync, options.min_in_sync);
-        self = set(self, Self::seed, options.seed);
-        self = set(self, Self::checkpoints, options.checkpoints()?);
-        self = set(self, Self::warm_start, options.warm_start()?);
-        if let Some(mode) = &options.consistency {
-            self = self.consistency(parse("consistency", mode)?);
-        }
-        self = match options.compression.as_str() {
-            "auto" => self,
-            "on" => self.compression(true),
-            "off" => self.compression(false),
+    pub(crate) fn consistency(&self) -> Result<Option<Consistency>> {
+        self.consistency.as_deref().map(|mode| parse("consistency", mode)).transpose()
+    }
+
+    /// Returns `None` for `auto`.
+    pub(crate) fn compression(&self) -> Result<Option<bool>> {
+        match self.compression.as_str() {
+            "auto" => Ok(None),
+            "on" => Ok(Some(true)),
+            "off" => Ok(Some(false)),
             other => {
-                let problem = format!("{other:?} is unknown; use auto, on or off");
-                return Err(invalid("compression", problem));
+                Err(invalid("compression", format!("{other:?} is unknown; use auto, on or off")))
             }
-        };
-        Ok(if options.fresh { self.start_over() } else { self })
+        }
+    }
+
+    pub(crate) fn timeout(&self) -> Result<Duration> {
+        Duration::try_from_secs_f64(self.timeout).map_err(|error| invalid("timeout", error))
     }
 }
 
-/// How a loop trains. The methods of [`TrainBuilder`] have the details.
+/// How a loop trains. See [`TrainBuilder::options`].
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TrainOptions {
-    /// The number of samples per batch.
+    /// The number of samples per batch. Default: 1024.
     pub batch_size: usize,
-    /// The number of passes over the data.
+    /// The number of passes over the data by all workers together, including the passes that the
+    /// job has already made. Default: 1.
     pub epochs: u64,
-    /// Whether each epoch shuffles the rows.
+    /// Whether each epoch shuffles the rows, or keeps the file order. Default: true.
     pub shuffle: bool,
-    /// The seed of the shuffle.
+    /// The seed of the shuffle. Default: 0.
     pub seed: u64,
-    /// The number of steps in flight. With `None`, the loop chooses it.
+    /// The number of steps in flight, from their pull until their push is acknowledged.
+    ///
+    /// By default, a loop in an asynchronous job chooses the depth that hides its round trips, as
+    /// long as all workers together have at most 12 steps in flight. The caller may then have one
+    /// open step. Jobs that train in rounds (`sync` and `hybrid`) allow only one at any depth.
+    ///
+    /// Each step sees all earlier pushes of this worker, because the loop applies those that a pull
+    /// has missed to its values. A higher depth misses more updates of other workers.
     pub pipeline_depth: Option<usize>,
-    /// Whether the learning rate schedules start again.
+    /// Whether the learning rate schedules start again. That happens once for the same data and
+    /// number of epochs, however many workers join or restart. Default: false, so a schedule in
+    /// steps continues from the previous run.
     pub restart_schedule: bool,
-    /// The directory of `metrics.jsonl`.
+    /// Whether data that a model cannot learn from gives a warning instead of an error.
+    /// Default: false.
+    pub allow_unlearnable: bool,
+    /// The directory of `metrics.jsonl`, `evaluations.jsonl` and the dumps of non-finite batches.
+    /// By default, nothing is written.
     pub log_dir: Option<PathBuf>,
-    /// The interval between its lines.
+    /// The [interval](Every) between the lines of `metrics.jsonl`. Default: `100steps`.
     pub log_every: String,
 }
 
@@ -170,6 +189,7 @@ impl Default for TrainOptions {
             seed: read.seed,
             pipeline_depth: None,
             restart_schedule: false,
+            allow_unlearnable: false,
             log_dir: None,
             log_every: TrainBuilder::LOG_EVERY_DEFAULT.to_string(),
         }
@@ -182,35 +202,19 @@ impl TrainOptions {
     /// # Errors
     /// Fails with [`Error::Usage`], which names an invalid option.
     pub fn check(&self) -> Result<()> {
-        let counts =
-            [("batch_size", Some(self.batch_size)), ("pipeline_depth", self.pipeline_depth)];
-        if let Some((name, _)) = counts.iter().find(|(_, count)| *count == Some(0)) {
+        let are_zero = [
+            ("batch_size", self.batch_size == 0),
+            ("epochs", self.epochs == 0),
+            ("pipeline_depth", self.pipeline_depth == Some(0)),
+        ];
+        if let Some((name, _)) = are_zero.iter().find(|(_, is_zero)| *is_zero) {
             return Err(Error::usage(format!("{} must be positive", Setting::Named(name))));
         }
         self.log_every().map(drop)
     }
 
-    fn log_every(&self) -> Result<Every> {
+    pub(crate) fn log_every(&self) -> Result<Every> {
         parse("log_every", &self.log_every)
-    }
-}
-
-impl TrainBuilder {
-    /// Applies all options at once.
-    ///
-    /// # Errors
-    /// Fails as [`TrainOptions::check`] does.
-    pub fn options(mut self, options: &TrainOptions) -> Result<Self> {
-        options.check()?;
-        self = set(self, Self::pipeline_depth, options.pipeline_depth);
-        self = set(self, Self::out, options.log_dir.clone());
-        Ok(self
-            .batch_size(options.batch_size)
-            .epochs(options.epochs)
-            .shuffle(options.shuffle)
-            .seed(options.seed)
-            .restart_schedule(options.restart_schedule)
-            .log_every(options.log_every()?))
     }
 }
 
@@ -281,38 +285,105 @@ impl ValidationOptions {
     }
 }
 
-/// Returns the default of every option by its group and name, for the tests of the front ends.
+/// How a loop reads a stream. [`Streaming`] has the details. It is not `Debug`, because it may
+/// contain passwords.
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StreamingOptions {
+    /// Where a job begins that has not read the stream: `earliest`, `latest` or a UTC time.
+    pub start: String,
+    /// Whether to wait for new records.
+    pub follow: bool,
+    /// The properties of librdkafka.
+    pub properties: Option<BTreeMap<String, String>>,
+    /// The URL of a Confluent schema registry.
+    pub schema_registry: Option<String>,
+    /// Whether to skip the Delta commits and the files that rewrite earlier rows.
+    pub skip_rewrites: bool,
+    /// How long new records collect before they are trained.
+    pub max_delay: String,
+    /// The share of recent records that may be malformed.
+    pub max_malformed: f64,
+    /// The length of a window of progressive validation.
+    pub window: String,
+    /// The log loss above which a window withholds checkpoints from model servers.
+    pub max_log_loss: Option<f64>,
+    /// The AUC below which a window does the same.
+    pub min_auc: Option<f64>,
+}
+
+impl Default for StreamingOptions {
+    fn default() -> Self {
+        let default = Streaming::default();
+        Self {
+            start: "earliest".into(),
+            follow: default.follow,
+            properties: None,
+            schema_registry: None,
+            skip_rewrites: false,
+            max_delay: humantime::format_duration(default.max_delay).to_string(),
+            max_malformed: default.max_malformed,
+            window: humantime::format_duration(default.window).to_string(),
+            max_log_loss: None,
+            min_auc: None,
+        }
+    }
+}
+
+impl StreamingOptions {
+    /// Returns the settings that these options describe.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Usage`], which names an invalid option.
+    pub fn streaming(&self) -> Result<Streaming> {
+        let start = match self.start.as_str() {
+            "earliest" => Start::Earliest,
+            "latest" => Start::Latest,
+            time => Start::Time(humantime::parse_rfc3339_weak(time).map_err(|_| {
+                invalid("start", "use earliest, latest or a time such as 2026-12-01T00:00:00Z")
+            })?),
+        };
+        let shares = [("max_malformed", Some(self.max_malformed)), ("min_auc", self.min_auc)];
+        for (name, share) in shares {
+            if share.is_some_and(|share| !(0.0..=1.0).contains(&share)) {
+                return Err(invalid(name, "use a number from 0 to 1"));
+            }
+        }
+        Ok(Streaming {
+            source: StreamOptions {
+                start,
+                properties: self.properties.clone().unwrap_or_default(),
+                schema_registry: self.schema_registry.clone(),
+                skip_rewrites: self.skip_rewrites,
+            },
+            follow: self.follow,
+            max_delay: duration("max_delay", &self.max_delay)?,
+            max_malformed: self.max_malformed,
+            window: duration("window", &self.window)?,
+            max_log_loss: self.max_log_loss,
+            min_auc: self.min_auc,
+        })
+    }
+}
+
+/// Returns the default of every option by its group and name.
 #[must_use]
 pub fn defaults() -> Value {
-    let Streaming { source, follow, max_delay, max_malformed, window, max_log_loss, min_auc } =
-        Streaming::default();
-    let StreamOptions { start, properties, schema_registry, skip_rewrites } = source;
     json!({
         "connect": { "timeout": Cluster::TIMEOUT_DEFAULT.as_secs_f64() },
         "job": JobOptions::default(),
         "train": TrainOptions::default(),
         "validation": ValidationOptions::default(),
-        "stream": {
-            "start": if start == Start::Earliest { "earliest" } else { "latest" },
-            "properties": (!properties.is_empty()).then_some(properties),
-            "schema_registry": schema_registry,
-            "skip_rewrites": skip_rewrites,
-            "follow": follow,
-            "max_delay": humantime::format_duration(max_delay).to_string(),
-            "max_malformed": max_malformed,
-            "window": humantime::format_duration(window).to_string(),
-            "max_log_loss": max_log_loss,
-            "min_auc": min_auc,
-        },
+        "stream": StreamingOptions::default(),
     })
 }
 
-/// Calls a builder's `setter` if there is a value.
-fn set<B, T>(builder: B, setter: fn(B, T) -> B, value: Option<T>) -> B {
-    match value {
-        Some(value) => setter(builder, value),
-        None => builder,
-    }
+fn duration(name: &str, text: &str) -> Result<Duration> {
+    let parsed = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
+    let name = Setting::Named(name);
+    parsed.ok_or_else(|| {
+        Error::usage(format!("{name} must be a time such as 500ms or 5m, got {text:?}"))
+    })
 }
 
 fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> Result<T> {

@@ -35,7 +35,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use downpour_client::DenseCache;
-use downpour_core::cluster::view::JobView;
 use downpour_data::{CheckOptions, DataCheck};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -46,6 +45,7 @@ use crate::job::{
     BestModel, Every, Job, KnownMarks, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress,
     with_session_error,
 };
+use crate::options::TrainOptions;
 use crate::spec::{Features, Layout, Paths, Source};
 use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
@@ -82,7 +82,6 @@ pub struct TrainBuilder {
     read_options: ReadOptions,
     options: LoopOptions,
     log_every: Every,
-    dynamic_sharding: bool,
     restart_schedule: bool,
     /// How often the program has turned to this data, if [`Passes`] counts that.
     visit: Option<u64>,
@@ -93,7 +92,6 @@ pub struct TrainBuilder {
 struct LoopOptions {
     /// `None` if the loop chooses its depth.
     depth: Option<usize>,
-    in_order: bool,
     on_nonfinite: OnNonFinite,
     out: Option<PathBuf>,
     validation: Option<Validation>,
@@ -108,8 +106,9 @@ struct Input {
 }
 
 /// The action to take when a loss or gradient is NaN or infinite. In both cases, the first 10 such
-/// batches are saved in [`TrainBuilder::out`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// batches are saved in [`TrainOptions::log_dir`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum OnNonFinite {
     /// `backward` or `push` fails with [`Error::NonFinite`].
     #[default]
@@ -121,7 +120,29 @@ pub enum OnNonFinite {
 
 impl Job {
     /// Returns a builder for a training loop over `source`.
+    ///
+    /// The loop shares the data with the job's other workers, and resumes from the job's position
+    /// in it, which [`Steps::start_position`] returns. It has no steps if the job has already
+    /// trained its [epochs](TrainOptions::epochs) on this data.
+    ///
+    /// The coordinators lease each epoch's tasks to workers, record the completed ones, and
+    /// reassign the tasks of a worker that exits or fails. Workers can join and leave at any time.
+    /// A worker that leaves hands over its position, so rows are repeated only if their worker was
+    /// lost. Checkpoints include the completed tasks, so a restored job resumes from there.
+    ///
+    /// All workers must use the same files and seed. Starting fails if the job is partway through
+    /// different data. Until the job's run is complete, it keeps the files and the Delta versions
+    /// with which it started.
     pub fn train(&self, source: impl Source, features: Features) -> TrainBuilder {
+        let mut builder = self.loop_over(source, features);
+        if let Err(error) = builder.pin_data() {
+            builder.opened = Err(error);
+        }
+        builder
+    }
+
+    /// Opens `source` as it is now, for training or for an evaluation.
+    fn loop_over(&self, source: impl Source, features: Features) -> TrainBuilder {
         let opened = features.layout().and_then(|layout| {
             self.check_layout(&layout)?;
             source.paths().iter().try_for_each(|paths| self.open_paths(paths, &layout.schema))?;
@@ -136,7 +157,6 @@ impl Job {
             read_options: TrainBuilder::READ_DEFAULT,
             options: LoopOptions::default(),
             log_every: TrainBuilder::LOG_EVERY_DEFAULT,
-            dynamic_sharding: false,
             restart_schedule: false,
             visit: None,
         }
@@ -148,50 +168,20 @@ impl TrainBuilder {
         ReadOptions { batch_size: 1024, epochs: 1, shuffle: true, seed: 0, row_bytes: 0 };
     pub(crate) const LOG_EVERY_DEFAULT: Every = Every::Steps(100);
 
-    /// Sets the batch size, in samples. Default: 1024.
-    pub fn batch_size(mut self, samples: usize) -> Self {
-        self.read_options.batch_size = samples;
-        self
-    }
-
-    /// Sets the number of epochs. Default: 1.
-    pub fn epochs(mut self, epochs: u64) -> Self {
-        self.read_options.epochs = epochs;
-        self
-    }
-
-    /// Sets the number of steps in flight, from their pull until their push is acknowledged.
+    /// Sets how the loop trains. Default: [`TrainOptions::default`].
     ///
-    /// By default, a loop in an asynchronous job chooses the depth that hides its round trips, as
-    /// long as all workers together have at most 12 steps in flight. The caller may then have one
-    /// open step. Jobs that train in rounds (`sync` and `hybrid`) allow only one at any depth.
-    ///
-    /// Each step sees all earlier pushes of this worker, because the loop applies those that a pull
-    /// has missed to its values. A higher depth misses more updates of other workers.
-    pub fn pipeline_depth(mut self, depth: usize) -> Self {
-        self.options.depth = Some(depth);
-        self
-    }
-
-    /// Serializes pulls and pushes. Default: false.
-    ///
-    /// Step t then sees exactly this worker's pushes up to step t − depth, which shows what
-    /// staleness does to a model. Each step costs two round trips that overlap with no other.
-    pub fn in_order(mut self, in_order: bool) -> Self {
-        self.options.in_order = in_order;
-        self
-    }
-
-    /// Sets the shuffle seed. Default: 0.
-    pub fn seed(mut self, seed: u64) -> Self {
-        self.read_options.seed = seed;
-        self
-    }
-
-    /// Sets whether each epoch shuffles the rows, or keeps the file order. Default: true.
-    pub fn shuffle(mut self, shuffle: bool) -> Self {
-        self.read_options.shuffle = shuffle;
-        self
+    /// # Errors
+    /// Fails as [`TrainOptions::check`] does.
+    pub fn options(mut self, options: &TrainOptions) -> Result<Self> {
+        options.check()?;
+        let TrainOptions { batch_size, epochs, shuffle, seed, .. } = *options;
+        self.read_options = ReadOptions { batch_size, epochs, shuffle, seed, ..self.read_options };
+        self.options.depth = options.pipeline_depth;
+        self.options.out.clone_from(&options.log_dir);
+        self.log_every = options.log_every()?;
+        self.restart_schedule = options.restart_schedule;
+        self.checks.allow_unlearnable = options.allow_unlearnable;
+        Ok(self)
     }
 
     /// Sets the action for a non-finite loss or gradient. Default: [`OnNonFinite::Stop`].
@@ -200,53 +190,11 @@ impl TrainBuilder {
         self
     }
 
-    /// Sets the output directory for `metrics.jsonl` and dumps of non-finite batches. By default
-    /// nothing is written.
-    pub fn out(mut self, dir: impl Into<PathBuf>) -> Self {
-        self.options.out = Some(dir.into());
-        self
-    }
-
-    /// Sets the interval between lines of `metrics.jsonl`. Default: 100 steps.
-    pub fn log_every(mut self, every: Every) -> Self {
-        self.log_every = every;
-        self
-    }
-
-    /// Shares the data with all other workers of the job that enable this, and resumes from the
-    /// job's position in it. By default, a loop trains on all of the data by itself.
-    ///
-    /// The coordinators lease each epoch's tasks to workers, record the completed ones, and
-    /// reassign the tasks of a worker that exits or fails. Workers can join and leave at any time.
-    /// A worker that leaves hands over its position, so rows are repeated only if their worker was
-    /// lost. Checkpoints include the completed tasks, so a restored job resumes from there.
-    ///
-    /// All workers must use the same files and seed. Starting fails if the job is partway through
-    /// different data. [`Steps::start_position`] returns the job's position. Until the job's run
-    /// is complete, it keeps the files and the Delta versions with which it started.
-    pub fn dynamic_sharding(mut self) -> Self {
-        self.dynamic_sharding = true;
-        if let Err(error) = self.pin_data() {
-            self.opened = Err(error);
-        }
-        self
-    }
-
-    /// Restarts the learning rate schedules when the loop starts. Default: false, so a schedule in
-    /// steps continues from the previous run.
-    ///
-    /// With [dynamic sharding](TrainBuilder::dynamic_sharding), this happens once for the same data
-    /// and number of epochs, however many workers join or restart.
-    pub fn restart_schedule(mut self, restart: bool) -> Self {
-        self.restart_schedule = restart;
-        self
-    }
-
     /// Starts the reader and the pipeline, and returns the steps.
     ///
     /// # Errors
     /// Fails if the features or options are invalid, if the data cannot be opened or fails its
-    /// [checks](TrainBuilder::checks), if the data differs from that of the job's other workers, or
+    /// [checks](TrainBuilder::label_use), if the data differs from that of the job's other workers, or
     /// if every variable is frozen or has a learning rate of 0. The job is then unchanged.
     pub fn start(mut self) -> Result<Steps> {
         let first_save = self.prepare_stream()?;
@@ -261,7 +209,7 @@ impl TrainBuilder {
             };
         let optimizers = self.job.optimizers().clone();
         let restart_schedule = self.restart_schedule;
-        let joined = match self.join(validation, first_save) {
+        let (tasks, start_position) = match self.join(validation, first_save) {
             // Another worker has just started the run, with another version of a table.
             Err(_) if self.pin_data().unwrap_or(false) => {
                 (_, data) = self.check_data()?;
@@ -269,35 +217,17 @@ impl TrainBuilder {
             }
             joined => joined?,
         };
-        if let Some((tasks, start)) = &joined {
-            if !start.done && !self.job.stopping() {
-                let files = finished_paths.as_ref().and_then(Paths::opened);
-                self.job.record_run(files.as_ref())?;
-            }
-            self.job.schedule_checkpoints()?;
-            if let (Some(to), false) = (best_location, start.done) {
-                BestModel::new(&self.job, tasks).set_location(to)?;
-            }
+        if !start_position.done && !self.job.stopping() {
+            let files = finished_paths.as_ref().and_then(Paths::opened);
+            self.job.record_run(files.as_ref())?;
         }
-        let (tasks, start_position) = match joined {
-            Some((tasks, start)) => (Some(tasks), start),
-            None => {
-                // Continue from the previous loop's clock, so that learning rate schedules do not
-                // restart.
-                let TrainProgress { clock, samples, .. } = self.job.progress();
-                (None, StartPosition { clock, samples, ..StartPosition::default() })
-            }
-        };
+        self.job.schedule_checkpoints()?;
+        if let (Some(to), false) = (best_location, start_position.done) {
+            BestModel::new(&self.job, &tasks).set_location(to)?;
+        }
         let clock = start_position.clock;
-        let run = RunStart {
-            restart_schedule,
-            shared_epochs: tasks.as_ref().map(|_| start_position.epochs),
-        };
+        let run = RunStart { restart_schedule, shared_epochs: Some(start_position.epochs) };
         // Changed settings also apply if no data is left to train.
-        if tasks.is_none() {
-            let view = JobView::clone(&self.job.session().state().view);
-            optimizers.check_start(view, run, clock.into())?;
-        }
         for table in &layout.tables {
             optimizers.declare_storage(table.id(), layout.schema.storage(table.name()));
         }
@@ -312,17 +242,11 @@ impl TrainBuilder {
             if layout.checked && !start_position.done {
                 self.job.record_data(finished_paths);
             }
-            if let Some(tasks) = &tasks {
-                self.settle_run(tasks, &layout, first_save)?;
-            }
+            self.settle_run(&tasks, &layout, first_save)?;
         }
         // An existing metrics file is from another run and is overwritten, unless this loop
         // continues that run.
-        let appends = if self.dynamic_sharding {
-            start_position.clock > 0
-        } else {
-            self.job.progress().out == self.options.out
-        };
+        let appends = clock > 0;
         let ReadOptions { batch_size, epochs, shuffle, seed, .. } = self.read_options;
         let params = serde_json::json!({
             "batch_size": batch_size, "epochs": epochs, "shuffle": shuffle, "seed": seed,
@@ -339,10 +263,9 @@ impl TrainBuilder {
         )?;
         let known = KnownInputs::read(&self.job, &layout)?;
         let marks = KnownMarks::new(&self.job);
-        let assignment = match (tasks, self.stream()) {
-            (None, _) => Assignment::All(known),
-            (Some(tasks), None) => Assignment::Shared(tasks, marks, known),
-            (Some(tasks), Some(stream)) => Assignment::Stream(tasks, marks, stream, known),
+        let assignment = match self.stream() {
+            None => Assignment::Shared(tasks, marks, known),
+            Some(stream) => Assignment::Stream(tasks, marks, stream, known),
         };
         let options = (self.read_options, self.options);
         Steps::start(self.job, options, (layout, data), Some(metrics), start_position, assignment)
@@ -359,18 +282,16 @@ impl TrainBuilder {
     }
 
     /// Estimates the total number of samples at the end of training, if the files have row counts.
-    /// With dynamic sharding, this covers all workers.
+    /// This covers all workers.
     fn planned_samples(
         &self,
         data: &DataCheck,
         start_position: &StartPosition,
     ) -> Result<Option<u64>> {
         let rows: Option<u64> = data.dataset().splits()?.iter().map(|split| split.rows).sum();
-        let before = if self.dynamic_sharding { 0 } else { start_position.samples };
         Ok(rows.filter(|_| !start_position.is_stream).map(|rows| {
             let rows = (rows as f64 * data.selected_share()) as u64;
             rows.saturating_mul(self.read_options.epochs.max(start_position.epochs))
-                .saturating_add(before)
         }))
     }
 }
@@ -415,10 +336,10 @@ pub struct Steps {
     pipeline: Option<JoinHandle<Result<Vec<PushStats>>>>,
     /// The pipeline's progress.
     position_rx: watch::Receiver<Position>,
-    /// The job's tasks and their lease loop, if dynamic sharding is enabled.
+    /// The job's tasks and their lease loop, if the loop reads training data.
     tasks: Option<(Arc<Tasks>, JoinHandle<Result<()>>)>,
     finished_by_us: bool,
-    /// Set if dynamic sharding is enabled.
+    /// Set if the loop reads training data.
     validator: Option<Validator>,
     start_position: StartPosition,
     blocker: watch::Receiver<Blocker>,
@@ -432,7 +353,6 @@ pub struct Steps {
     last_step: Option<(Instant, Timing)>,
     reporter: Reporter,
     clock: u64,
-    out: Option<PathBuf>,
     waited: Duration,
 }
 
@@ -447,7 +367,7 @@ impl Steps {
         assignment: Assignment,
     ) -> Result<Self> {
         let tasks = match &assignment {
-            Assignment::Splits(_) | Assignment::All(_) => None,
+            Assignment::Splits(_) => None,
             Assignment::Shared(tasks, ..) | Assignment::Stream(tasks, ..) => Some(tasks.clone()),
         };
         if read_options.batch_size == 0 {
@@ -475,11 +395,11 @@ impl Steps {
         metrics: Option<MetricsLogger>,
         start_position: StartPosition,
     ) -> Result<Self> {
-        let LoopOptions { depth, in_order, on_nonfinite, out, validation } = options;
+        let LoopOptions { depth, on_nonfinite, out, validation } = options;
         if depth == Some(0) {
             return Err(Error::usage("the pipeline depth must be positive"));
         }
-        let replays = metrics.is_some() && !in_order;
+        let replays = metrics.is_some();
         let overlap = (replays && depth.is_none()).then(Overlap::default);
         let open_max = depth.unwrap_or(1);
         let depth_max = depth.unwrap_or(STEPS_MAX);
@@ -513,7 +433,6 @@ impl Steps {
             asynchrony: job.asynchrony().clone(),
             is_duplex: overlap.is_some() && job.is_remote(),
             compresses: context.compresses,
-            in_order,
             prepared,
             ready: Some(ready_send),
             commands: commands_receive,
@@ -554,7 +473,6 @@ impl Steps {
             last_step: None,
             clock: start_position.clock,
             start_position,
-            out,
             waited: Duration::ZERO,
         })
     }
@@ -741,8 +659,7 @@ impl Steps {
         self.context.trains && (configured || *self.blocker.borrow() == Blocker::Round)
     }
 
-    /// Returns the job's position in its data when this loop started. Meaningful with [dynamic
-    /// sharding](TrainBuilder::dynamic_sharding).
+    /// Returns the job's position in its data when this loop started.
     #[must_use]
     pub fn start_position(&self) -> &StartPosition {
         &self.start_position
@@ -824,11 +741,7 @@ impl Steps {
         self.check_training_loss(true);
         if self.context.trains {
             let samples = self.context.metrics.lock().total_samples();
-            self.job.set_progress(TrainProgress {
-                clock: self.clock,
-                samples,
-                out: self.out.clone(),
-            });
+            self.job.set_progress(TrainProgress { clock: self.clock, samples });
         }
         let open = self.open();
         if open > 0 && !pipeline.is_finished() {

@@ -6,8 +6,6 @@ use std::collections::BTreeMap;
 use downpour_data::{Objective, Schema};
 use serde::{Deserialize, Serialize};
 
-use crate::Kind;
-
 /// What is known about a model's outputs and columns. Whatever it does not list is unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -117,15 +115,6 @@ impl Signature {
         signature.ids.extend(schema.spec().user.clone().map(|column| (Side::User, column)));
         signature.ids.extend(item.first().and_then(column_of).map(|column| (Side::Item, column)));
         signature
-    }
-
-    pub(crate) fn built_in(kind: Kind, schema: &Schema) -> Self {
-        match (kind, schema.features()) {
-            (Kind::MatrixFactorization, [user, item, ..]) => {
-                Self::retriever(schema, &[&user.name], &[&item.name])
-            }
-            _ => Self::ranker(schema, OutputKind::Logits),
-        }
     }
 
     /// Returns true if nothing is known.

@@ -5,7 +5,7 @@ use downpour_data::{Objective, Schema, Spec};
 use serde::{Deserialize, Serialize};
 
 use crate::graph::Check;
-use crate::signature::Signature;
+use crate::signature::{OutputKind, Signature};
 
 /// What a job's weights mean. It is stored with the job and in its checkpoints and exports.
 ///
@@ -48,30 +48,15 @@ pub struct BuiltIn {
 pub enum Kind {
     /// Logistic regression.
     Logistic,
-    /// A linear model plus an MLP.
-    WideDeep,
     /// A linear model, pairwise interactions and an MLP.
     DeepFm,
-    /// User and item embeddings trained with BPR.
-    MatrixFactorization,
 }
 
 impl Kind {
     /// All models, with their names and one-line descriptions.
-    pub const ALL: [(Kind, &'static str, &'static str); 4] = [
+    pub const ALL: [(Kind, &'static str, &'static str); 2] = [
         (Kind::Logistic, "lr", "logistic regression: one weight per key and per dense feature"),
-        (
-            Kind::WideDeep,
-            "wide-deep",
-            "Wide & Deep: logistic regression plus a multilayer perceptron",
-        ),
         (Kind::DeepFm, "deepfm", "DeepFM: a factorization machine plus a multilayer perceptron"),
-        (
-            Kind::MatrixFactorization,
-            "mf-bpr",
-            "matrix factorization with BPR: the schema's first feature is the user, the second \
-             the item",
-        ),
     ];
 
     /// Looks up a model by name.
@@ -97,8 +82,7 @@ impl Kind {
     pub fn table_dim(self, dim: u32) -> u32 {
         match self {
             Kind::Logistic => 1,
-            Kind::WideDeep | Kind::DeepFm => dim + 1,
-            Kind::MatrixFactorization => dim,
+            Kind::DeepFm => dim + 1,
         }
     }
 }
@@ -138,8 +122,8 @@ impl ModelSpec {
     #[must_use]
     pub fn new(network: Option<Network>, schema: Option<Schema>) -> Self {
         let signature = match (&network, &schema) {
-            (Some(Network::BuiltIn(built_in)), Some(schema)) => {
-                Signature::built_in(built_in.kind, schema)
+            (Some(Network::BuiltIn(_)), Some(schema)) => {
+                Signature::ranker(schema, OutputKind::Logits)
             }
             _ => Signature::default(),
         };
@@ -193,10 +177,8 @@ impl ModelSpec {
         self.network.as_ref()?;
         let dim = match self.kind() {
             Some(Kind::Logistic) => 0,
-            Some(Kind::WideDeep | Kind::DeepFm) => {
-                *self.schema.as_ref()?.tables().ok()?.get(table)?
-            }
-            Some(Kind::MatrixFactorization) | None => width,
+            Some(Kind::DeepFm) => *self.schema.as_ref()?.tables().ok()?.get(table)?,
+            None => width,
         };
         Some((width.checked_sub(dim)?, dim))
     }

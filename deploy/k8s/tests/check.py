@@ -208,7 +208,7 @@ def check_cluster(objects, release):
             yield f"{job['metadata']['name']}: completions and parallelism must be equal, found {counts}"
         ignored = [rule["onExitCodes"]["values"] for rule in spec["podFailurePolicy"]["rules"] if "onExitCodes" in rule]
         is_python = spec["template"]["spec"]["containers"][0]["command"][0] == "python"
-        stopped = TERMINATED if is_python else int_option(spec, "--stopped-status")
+        stopped = TERMINATED if is_python else int_option(spec, "--set=stopped_status")
         # The API server requires ascending exit codes.
         if ignored != [sorted([stopped, EVICTED])]:
             yield f"{job['metadata']['name']}: podFailurePolicy must ignore stopped and evicted workers"

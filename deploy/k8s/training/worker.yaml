@@ -10,7 +10,7 @@ spec:
   parallelism: 2
   backoffLimit: 100
   # These pods are replaced without counting against backoffLimit: stopped by a signal (75, see
-  # --stopped-status), evicted with psctl (76), or disrupted (node loss, preemption, eviction).
+  # stopped_status), evicted with psctl (76), or disrupted (node loss, preemption, eviction).
   podFailurePolicy:
     rules:
       - action: Ignore
@@ -44,9 +44,9 @@ spec:
             - train
             - --config=/etc/downpour/worker.toml
             - --coordinators=$(DOWNPOUR_COORDINATORS)
-            - --worker-index=$(JOB_COMPLETION_INDEX)
-            - --stopped-status=75
-            - --out=/results/$(POD_NAME)
+            - --set=job.worker=$(JOB_COMPLETION_INDEX)
+            - --set=stopped_status=75
+            - --set=train.log_dir=/results/$(POD_NAME)
           env:
             - name: POD_NAME
               valueFrom:

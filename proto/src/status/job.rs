@@ -50,7 +50,7 @@ pub struct Job {
     pub labels: BTreeMap<String, String>,
     /// The tables and dense tensors.
     pub variables: Vec<Variable>,
-    /// Progress through the data, if the job uses dynamic sharding.
+    /// Progress through the data, if the job has a task queue.
     pub data: Option<DataProgress>,
     /// The lag and the quality, if the data is a stream.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -115,7 +115,7 @@ def _report(
             if index == 0 and _outputs.is_retrieval(results):
                 if loader.options.sharing:
                     raise _IsRetrieverError
-                size = loader.options.batch_size
+                size = loader.options.train_options.batch_size
                 # The first result has shown that `predict` returns vectors.
                 vectors_of = cast("Callable[[Batch], Mapping[str, Tensor]] | None", predict)
                 retrieval = _retrieval.Retrieval(model, loader.schema, vectors_of, options, size)

@@ -115,23 +115,30 @@ class ValidationOptions:
 
 
 @dataclass(frozen=True, kw_only=True)
+class TrainOptions:
+    """The checked arguments of `Job.loader` that make up the engine's struct of this name."""
+
+    batch_size: int
+    epochs: int
+    shuffle: bool
+    seed: int
+    pipeline_depth: int | None
+    restart_schedule: bool
+    allow_unlearnable: bool
+    log_dir: str | None
+    log_every: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class LoaderOptions:
     """The checked arguments of `Job.loader`."""
 
     train: bool
-    batch_size: int
-    epochs: int
-    shuffle: bool
+    train_options: TrainOptions
     drop_last: bool
-    seed: int
     device: torch.device | None
-    pipeline_depth: int | None
     validation: ValidationOptions | None
     check_schema: bool
-    allow_unlearnable: bool
-    restart_schedule: bool
-    log_dir: str | None
-    log_every: str
     progress: bool | None
     #: The argument of `Loader.set_epoch`.
     first_epoch: int | None = None
@@ -387,7 +394,8 @@ class Loader:
         if isinstance(source, Stream):
             paths = source.open(job)
         else:
-            seed = self.options.seed if self.options.shuffle else None
+            order = self.options.train_options
+            seed = order.seed if order.shuffle else None
             if self.train and (skipped := _native.Loop.skipping(job, source.paths, seed)):
                 self.is_left_behind = True
                 return skipped
@@ -410,7 +418,7 @@ class Loader:
         loop = self._loop = self._start(model)
         smallest = 1
         if trains and any(map(_torch_private.is_batch_norm, model.module.modules())):
-            smallest = min(2, self.options.batch_size)
+            smallest = min(2, self.options.train_options.batch_size)
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
         # `psctl local` draws its own for training.
         has_other_bar = trains and _environment.is_under_psctl()

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from datetime import datetime
+from datetime import datetime, timezone
 from typing import Literal
 
 from downpour import _native
@@ -13,8 +13,7 @@ from downpour._base import _check
 class _Options:
     """The checked arguments of a `Stream`, as the native module takes them."""
 
-    starts_at_end: bool
-    start_ms: int | None
+    start: str
     follow: bool
     properties: dict[str, str]
     schema_registry: str | None
@@ -84,16 +83,12 @@ class Stream:
         self.path = _check.path("path", path)
         self.follow = bool(follow)
         self.has_limit = max_log_loss is not None or min_auc is not None
-        start_ms = None
-        if isinstance(start, datetime):
-            start_ms = max(0, round(start.timestamp() * 1000))
-        elif start not in ("earliest", "latest"):
+        if not isinstance(start, datetime) and start not in ("earliest", "latest"):
             raise ValueError(f"start must be 'earliest', 'latest' or a datetime, got {start!r}")
         if schema_registry is not None:
             _check.instance("schema_registry", schema_registry, str)
         self._options = _Options(
-            starts_at_end=start == "latest",
-            start_ms=start_ms,
+            start=_utc_text(start) if isinstance(start, datetime) else start,
             follow=bool(follow),
             properties={name: _property(value) for name, value in (properties or {}).items()},
             schema_registry=schema_registry,
@@ -111,6 +106,12 @@ class Stream:
 
     def open(self, job: _native.Job) -> _native.Paths:
         return _native.stream_paths(job, self.path, asdict(self._options))
+
+
+def _utc_text(time: datetime) -> str:
+    # The engine has no times before 1970.
+    utc = datetime.fromtimestamp(max(0, round(time.timestamp(), 3)), timezone.utc)
+    return utc.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 def _property(value: object) -> str:

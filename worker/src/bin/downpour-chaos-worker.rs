@@ -12,7 +12,10 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Parser, ValueEnum};
-use downpour::{Adagrad, Adam, Cluster, Features, Init, Paths, Result, Schema, Sgd, Step, Table};
+use downpour::{
+    Adagrad, Adam, Cluster, Features, Init, JobOptions, Paths, Result, Schema, Sgd, Step, Table,
+    TrainOptions,
+};
 use tch::nn::{self, Module as _, VarStore};
 use tch::{Device, Kind, Reduction, Tensor};
 
@@ -62,8 +65,9 @@ fn run(options: &Options) -> anyhow::Result<()> {
     let schema = Schema::load(options.data.join("schema.toml"))?;
     let cluster = Cluster::connect(&options.coordinators)?;
     let evaluates = options.mode == Mode::Evaluate;
-    let builder = cluster.job(&options.job).worker_name(&options.name);
-    let job = if evaluates { builder.existing().evaluator() } else { builder.shards(SHARDS) };
+    let job_options = JobOptions { shards: Some(SHARDS), ..JobOptions::default() };
+    let builder = cluster.job(&options.job).options(&job_options)?.worker_name(&options.name);
+    let job = if evaluates { builder.existing().evaluator() } else { builder };
     let job = job.open()?;
     let vars = VarStore::new(Device::Cpu);
     let count = schema.numbers().len() as i64;
@@ -93,8 +97,13 @@ fn run(options: &Options) -> anyhow::Result<()> {
         writeln!(std::io::stdout(), "{report}").context("cannot write to stdout")?;
         return Ok(job.finish()?);
     }
-    let train = job.train(files("train-*.parquet"), features).batch_size(options.batch_size);
-    let mut steps = train.pipeline_depth(2).dynamic_sharding().start()?;
+    let train_options = TrainOptions {
+        batch_size: options.batch_size,
+        pipeline_depth: Some(2),
+        ..TrainOptions::default()
+    };
+    let mut steps =
+        job.train(files("train-*.parquet"), features).options(&train_options)?.start()?;
     while let Some(step) = steps.next()? {
         let loss = forward(&step)?.f_binary_cross_entropy_with_logits::<Tensor>(
             &step.labels(),

@@ -6,9 +6,9 @@ use downpour_model::graph::{Check, probe};
 use tch::nn::VarStore;
 use tch::{Device, Tensor};
 
-use super::{Batch, Inputs, Kind, MatrixFactorization, Options, network};
+use super::{Batch, Inputs, Kind, Options, network};
 use crate::tensor::dense::floats;
-use crate::{Error, Result, Schema};
+use crate::{Result, Schema};
 
 /// Number of synthetic samples.
 const ROWS: i64 = 3;
@@ -20,29 +20,19 @@ const ROWS: i64 = 3;
 /// # Errors
 /// Fails as [`build`](super::build) does.
 pub fn check(kind: Kind, schema: &Schema, options: &Options) -> Result<Check> {
-    let outputs = if kind == Kind::MatrixFactorization {
-        let [user, item, ..] = schema.features() else {
-            return Err(Error::usage("mf-bpr needs two key features: the user, then the item"));
-        };
-        let user = synthetic("rows.user", &[ROWS, user.dim.into()], false)?;
-        let item = synthetic("rows.item", &[ROWS, item.dim.into()], false)?;
-        vec![MatrixFactorization::score(&user, &item)?, user, item]
-    } else {
-        let vars = VarStore::new(Device::Cpu);
-        let inputs = Inputs::new(kind, schema)?;
-        let model = network(kind, &vars, &inputs, options)?;
-        let _no_grad = tch::no_grad_guard();
-        for (name, mut tensor) in vars.variables() {
-            tensor.f_copy_(&synthetic(&variable_name("net", &name)?, &tensor.size(), true)?)?;
-        }
-        let rows = synthetic("rows", &[ROWS, inputs.dims.iter().sum()], false)?;
-        let batch = Synthetic {
-            rows: rows.f_split_with_sizes(&inputs.dims, 1)?,
-            numbers: synthetic("numbers", &[ROWS, inputs.numbers], false)?,
-        };
-        vec![model.run(&batch, false)?]
+    let vars = VarStore::new(Device::Cpu);
+    let inputs = Inputs::new(kind, schema)?;
+    let model = network(kind, &vars, &inputs, options)?;
+    let _no_grad = tch::no_grad_guard();
+    for (name, mut tensor) in vars.variables() {
+        tensor.f_copy_(&synthetic(&variable_name("net", &name)?, &tensor.size(), true)?)?;
+    }
+    let rows = synthetic("rows", &[ROWS, inputs.dims.iter().sum()], false)?;
+    let batch = Synthetic {
+        rows: rows.f_split_with_sizes(&inputs.dims, 1)?,
+        numbers: synthetic("numbers", &[ROWS, inputs.numbers], false)?,
     };
-    let outputs = outputs.iter().map(floats).collect::<Result<_>>()?;
+    let outputs = vec![floats(&model.run(&batch, false)?)?];
     Ok(Check { rows: ROWS as usize, outputs, ..Check::default() })
 }
 

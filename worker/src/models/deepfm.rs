@@ -25,7 +25,7 @@ impl DeepFm {
     /// # Errors
     /// Fails if there are no categorical features or their dimensions differ.
     pub fn new(path: &Path, inputs: &Inputs, options: &Options) -> Result<Self> {
-        let dim = common_dim(inputs, "deepfm")? - 1;
+        let dim = common_dim(inputs)? - 1;
         let width = dim * inputs.dims.len() as i64 + inputs.numbers;
         let numbers =
             (inputs.numbers > 0).then(|| path.zeros("numbers", &[inputs.numbers, inputs.labels]));

@@ -1,32 +1,27 @@
 //! Built-in models. They use the public API and serve as examples for custom training loops.
 //!
 //! A model chooses the dimension of each table in the schema ([`Kind::table_dim`]), keeps its dense
-//! weights in a `VarStore`, and maps a [`Step`] to logits. Wide & Deep and DeepFM store a key's
-//! linear weight in front of its embedding, so each key needs only one row and one lookup.
+//! weights in a `VarStore`, and maps a [`Step`] to logits. DeepFM stores a key's linear weight in
+//! front of its embedding, so each key needs only one row and one lookup.
 
-mod catalog;
 mod check;
 mod deepfm;
-mod factorization;
 mod logistic;
 mod loss;
 mod mlp;
-mod wide_deep;
 
 use std::collections::BTreeMap;
 
+use downpour_core::setting::Setting;
+use tch::Tensor;
 use tch::nn::VarStore;
-use tch::{Kind as TensorKind, Tensor};
 
-pub use catalog::Catalog;
 pub use check::check;
 pub use deepfm::DeepFm;
 pub use downpour_engine::metrics::Objective;
 pub use downpour_model::{Kind, Norm};
-pub use factorization::{MatrixFactorization, RankingReport};
 pub use logistic::Logistic;
 pub use loss::loss;
-pub use wide_deep::WideDeep;
 
 use crate::tensor::stack::summed;
 use crate::{Error, Job, Result, Schema, Step, Table, TableHandle};
@@ -133,11 +128,10 @@ impl Inputs {
     }
 }
 
-/// Builds a model that predicts labels, with its dense weights in `vars`.
+/// Builds a model with its dense weights in `vars`.
 ///
 /// # Errors
-/// Fails if the inputs or options do not suit the model, and for [`Kind::MatrixFactorization`],
-/// which ranks items and has its own loss.
+/// Fails if the inputs or options do not suit the model.
 pub fn build(
     kind: Kind,
     vars: &VarStore,
@@ -155,31 +149,22 @@ fn network(
 ) -> Result<Box<dyn Network>> {
     if let Some(width) = options.hidden.iter().find(|width| !(1..=HIDDEN_MAX).contains(*width)) {
         return Err(Error::usage(format!(
-            "--hidden: layer size {width} must be between 1 and {HIDDEN_MAX}"
+            "{}: layer size {width} must be between 1 and {HIDDEN_MAX}",
+            Setting::ModelOption("hidden")
         )));
     }
-    let has_hidden = matches!(kind, Kind::WideDeep | Kind::DeepFm) && !options.hidden.is_empty();
+    let has_hidden = kind == Kind::DeepFm && !options.hidden.is_empty();
     if options.norm != Norm::None && !has_hidden {
-        return Err(Error::usage(
-            "--norm applies to the hidden layers of wide-deep and deepfm; remove it for this model",
-        ));
+        return Err(Error::usage(format!(
+            "{} applies to the hidden layers of deepfm; remove it for this model",
+            Setting::ModelOption("norm")
+        )));
     }
     let root = vars.root();
     Ok(match kind {
         Kind::Logistic => Box::new(Logistic::new(&root, inputs)?),
-        Kind::WideDeep => Box::new(WideDeep::new(&root, inputs, options)?),
         Kind::DeepFm => Box::new(DeepFm::new(&root, inputs, options)?),
-        Kind::MatrixFactorization => {
-            return Err(Error::usage("mf-bpr ranks items and does not predict labels"));
-        }
     })
-}
-
-fn weighted_mean(losses: &Tensor, weights: &Tensor) -> Result<Tensor> {
-    // Avoid 0/0 if all sample weights are zero. The loss is then 0.
-    let total_weight =
-        weights.f_sum(TensorKind::Float)?.f_clamp_min(f64::from(f32::MIN_POSITIVE))?;
-    Ok(losses.f_mul(weights)?.f_sum(TensorKind::Float)?.f_div(&total_weight)?)
 }
 
 /// Selects the labels that receive a model's shared terms, such as the linear weights of the keys.
@@ -218,16 +203,13 @@ fn as_labels(logits: &Tensor) -> Result<Tensor> {
     })
 }
 
-/// Returns the row width shared by all features, as required by models that stack or multiply
-/// embeddings.
-fn common_dim(inputs: &Inputs, model: &str) -> Result<i64> {
+/// Returns the row width that all features share, which DeepFM needs to multiply embeddings.
+fn common_dim(inputs: &Inputs) -> Result<i64> {
     match inputs.dims.as_slice() {
-        [] => Err(Error::usage(format!(
-            "{model} needs at least one key, bucket or cross in the schema"
-        ))),
+        [] => Err(Error::usage("deepfm needs at least one key, bucket or cross in the schema")),
         [first, rest @ ..] if rest.iter().all(|dim| dim == first) => Ok(*first),
         dims => Err(Error::usage(format!(
-            "{model} needs one `dim` for all tables, but the schema has {:?}",
+            "deepfm needs one `dim` for all tables, but the schema has {:?}",
             dims.iter().map(|dim| dim - 1).collect::<std::collections::BTreeSet<_>>()
         ))),
     }

@@ -1,10 +1,11 @@
 //! End-to-end tests of the worker binary on a real cluster: training, evaluation, stopping and
 //! error messages.
 
+use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use downpour_local::testing::wait_until;
+use downpour_local::testing::{run, wait_until};
 use downpour_local::{Error, Process};
 
 use crate::support::{SCHEMA, TestCluster, clicks};
@@ -19,12 +20,19 @@ impl TestCluster {
     /// Splits a command line. `@name` expands to a file in the test directory, and `@cluster` to
     /// the coordinator addresses.
     fn arguments(&self, arguments: &str) -> Vec<String> {
-        let replace = |word: &str| match word.strip_prefix('@') {
-            Some("cluster") => self.processes.coordinator_addresses(),
-            Some(file) => self.path(file).display().to_string(),
+        let replace = |word: &str| match word.split_once('@') {
+            Some((_, "cluster")) => self.processes.coordinator_addresses(),
+            Some((key, file)) => format!("{key}{}", self.path(file).display()),
             None => word.to_owned(),
         };
         arguments.split_whitespace().map(replace).collect()
+    }
+
+    /// Runs an example of the SDK, and returns what it prints.
+    fn example(&self, name: &str) -> String {
+        let examples = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).with_file_name("examples");
+        let mut command = Command::new(examples.join(name));
+        run(command.arg(self.processes.coordinator_addresses())).success().to_owned()
     }
 
     /// Returns the model's prediction for each row.
@@ -65,19 +73,15 @@ fn error_line(output: &Output) -> String {
 fn evaluate_matches_final_training_report_for_every_model() {
     let cluster = TestCluster::with_clicks();
     for (model, more) in [
-        ("lr", "--lr-table 0.3"),
-        ("wide-deep", "--hidden 16 --dropout 0.1"),
-        ("deepfm", "--hidden 16,8 --l2 0.0001 --clip-norm 5"),
+        ("lr", "--set sparse.lr=0.3"),
+        ("deepfm", "--set model.hidden=[16,8] model.dropout=0.1 model.l2=0.0001 clip_norm=5"),
     ] {
-        let common = format!(
-            "--coordinators @cluster --job {model} --model {model} --schema @schema.toml --hidden 16"
-        );
         let common =
-            if more.contains("hidden") { common.replace("--hidden 16", "") } else { common };
+            format!("--coordinators @cluster --job {model} --model {model} --schema @schema.toml");
         let trained = cluster.worker(&format!(
-            "train {common} {more} --train @train.csv --test @test.csv --batch-size 100 --epochs \
-             3 --lr-dense 0.01 --shards 8 --out @{model} --eval-every 50steps --eval-data \
-             @test.csv"
+            "train {common} {more} --train @train.csv --test @test.csv --batch-size 100 \
+             --epochs 3 --set dense.lr=0.01 job.shards=8 train.log_dir=@{model} \
+             validation.every=50steps data.validation=@test.csv"
         ));
         let at_the_end = report(&trained);
         assert!(at_the_end["auc"].as_f64().unwrap() > 0.8, "{model}: {at_the_end}");
@@ -106,8 +110,8 @@ fn l2_penalty_applies_to_unpooled_rows() {
     cluster.file("apart.csv", "pair,y\na,0\nb,0\n");
     let common = "--coordinators @cluster --job ridge --model lr --schema @schema.toml";
     let trained = cluster.worker(&format!(
-        "train {common} --train @train.csv --batch-size 2 --shards 4 --init-std 1 --l2 1 \
-         --optimizer-table sgd --lr-table 0.1"
+        "train {common} --train @train.csv --batch-size 2 --set job.shards=4 \
+         model.init_std=1 model.l2=1 sparse.optimizer=sgd sparse.lr=0.1"
     ));
     assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
     let scores = cluster.scores(&format!("{common} --data @apart.csv"));
@@ -122,8 +126,8 @@ fn sample_in_a_short_batch_counts_as_much_as_any_other() {
     cluster.file("train.csv", "id,y\na,1\nb,0\nc,1\nd,0\ne,1\n");
     let common = "--coordinators @cluster --job short --model lr --schema @schema.toml";
     let trained = cluster.worker(&format!(
-        "train {common} --train @train.csv --batch-size 4 --shuffle false --shards 4 \
-         --init-std 0 --optimizer-table sgd --lr-table 1 --lr-dense 1e-9"
+        "train {common} --train @train.csv --batch-size 4 --set train.shuffle=false job.shards=4 \
+         model.init_std=0 sparse.optimizer=sgd sparse.lr=1 dense.lr=1e-9"
     ));
     assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
     let scores = cluster.scores(&format!("{common} --data @train.csv"));
@@ -140,7 +144,8 @@ fn ftrl_l1_keeps_weights_zero_and_init_mismatch_is_reported() {
     cluster.file("users.toml", schema);
     let common = "--coordinators @cluster --job sparse --model lr --schema @users.toml";
     let train = format!(
-        "train {common} --train @train.csv --shards 4 --optimizer-table ftrl --ftrl-l1 1000"
+        "train {common} --train @train.csv --set job.shards=4 \
+         sparse.optimizer=ftrl sparse.ftrl_l1=1000"
     );
     let trained = cluster.worker(&train);
     assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
@@ -149,8 +154,8 @@ fn ftrl_l1_keeps_weights_zero_and_init_mismatch_is_reported() {
         scores.iter().all(|score| *score == scores[0]),
         "only the bias should contribute: {scores:?}"
     );
-    let differs = error_line(&cluster.worker(&format!("{train} --init-std 0.01")));
-    assert!(differs.contains("`--init-std` was 0.0 and is 0.01"), "{differs}");
+    let differs = error_line(&cluster.worker(&format!("{train} --set model.init_std=0.01")));
+    assert!(differs.contains("`model.init_std` was 0.0 and is 0.01"), "{differs}");
 }
 
 #[test]
@@ -158,47 +163,19 @@ fn ftrl_l1_keeps_weights_zero_and_init_mismatch_is_reported() {
 fn evaluation_defaults_to_training_objective() {
     let cluster = TestCluster::with_clicks();
     let common = "--coordinators @cluster --job m --model lr --schema @schema.toml";
-    let train = format!("train {common} --train @train.csv --objective regression");
+    let train = format!("train {common} --train @train.csv --set model.objective=regression");
     assert!(cluster.worker(&train).status.success());
     let evaluate = format!("evaluate {common} --data @test.csv");
     assert_eq!(report(&cluster.worker(&evaluate))["auc"].as_f64(), None, "regression has no AUC");
-    let refused = error_line(&cluster.worker(&format!("{evaluate} --objective binary")));
-    assert!(refused.contains("`--objective` was regression and is binary"), "{refused}");
+    let refused = error_line(&cluster.worker(&format!("{evaluate} --set model.objective=binary")));
+    assert!(refused.contains("`model.objective` was regression and is binary"), "{refused}");
 }
 
 #[test]
 #[ignore = "slow"]
-fn mf_bpr_learns_user_preferences() {
-    let cluster = TestCluster::start();
-    cluster
-        .file("schema.toml", "dim = 8\n[[key]]\ncolumn = \"user\"\n[[key]]\ncolumn = \"item\"\n");
-    // Users like the 40 items that are congruent to their ID modulo 4. Each user has 9 of them in
-    // the training set and 1 in the test set.
-    let mut train = "user,item\n".to_owned();
-    let mut test = "user,item\n".to_owned();
-    for user in 0..80u64 {
-        for n in 0..10 {
-            let item = user % 4 + 4 * ((user * 7 + n * 11) % 40);
-            let line = format!("{user},{item}\n");
-            if n == 3 { test.push_str(&line) } else { train.push_str(&line) }
-        }
-    }
-    cluster.file("train.csv", &train);
-    cluster.file("test.csv", &test);
-    let trained = cluster.worker(
-        "train --coordinators @cluster --job rank --model mf-bpr --schema @schema.toml --train \
-         @train.csv --test @test.csv --batch-size 90 --epochs 25 --lr-table 0.3 --init-std 0.1 \
-         --shards 8",
-    );
-    let trained = report(&trained);
-    assert_eq!(trained["users"], 80);
-    assert_eq!(trained["coverage"]["hr@10"]["covered"], 80);
-    let repeated = report(&cluster.worker(
-        "evaluate --coordinators @cluster --job rank --model mf-bpr --schema @schema.toml --train \
-         @train.csv --data @train.csv",
-    ));
-    assert_eq!(repeated.get("hr@10"), Some(&serde_json::Value::Null), "{repeated}");
-    assert_eq!(repeated["coverage"]["hr@10"]["reasons"]["no_relevant_item"], 80);
+fn mf_bpr_example_learns_user_preferences() {
+    let text = TestCluster::start().example("mf_bpr");
+    let trained: serde_json::Value = serde_json::from_str(&text).unwrap();
     // A random ranking scores 10/151 = 0.07. Ranking the 31 remaining liked items first scores
     // 10/31 = 0.32.
     assert!(trained["hr@10"].as_f64().unwrap() > 0.2, "{trained}");
@@ -211,22 +188,24 @@ fn non_finite_value_names_its_rows_and_stops_or_skips() {
     lines[700] = "3,1,3e38,1".into();
     cluster.file("poisoned.csv", &lines.join("\n"));
     // Two hidden layers amplify the value beyond the range of `f32`.
-    let train = "train --coordinators @cluster --model wide-deep --schema @schema.toml --train \
-         @poisoned.csv --batch-size 100 --shuffle false --shards 4 --hidden 64,64 --lr-dense 0.5 \
-         --optimizer-dense sgd";
-    let stopped = error_line(&cluster.worker(&format!("{train} --job stop --out @stop")));
+    let train = "train --coordinators @cluster --model deepfm --schema @schema.toml \
+        --train @poisoned.csv --batch-size 100 --set train.shuffle=false job.shards=4 \
+        model.hidden=[64,64] dense.lr=0.5 dense.optimizer=sgd";
+    let stopped =
+        error_line(&cluster.worker(&format!("{train} --job stop --set train.log_dir=@stop")));
     assert!(stopped.contains("poisoned.csv") && stopped.contains("rows 602 to 701"), "{stopped}");
     let saved = std::fs::read_dir(cluster.path("stop")).unwrap();
     let saved = saved.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert!(saved.into_iter().any(|name| name.starts_with("nonfinite-")), "the batch is saved");
-    let skipped = cluster.worker(&format!("{train} --job skip --out @skip --on-nonfinite skip"));
+    let skipped =
+        cluster.worker(&format!("{train} --job skip --set train.log_dir=@skip on_nonfinite=skip"));
     assert!(skipped.status.success(), "{}", String::from_utf8_lossy(&skipped.stderr));
     let log = std::fs::read_to_string(cluster.path("skip").join("metrics.jsonl")).unwrap();
     assert!(log.contains("\"skipped_steps\":1"), "{log}");
 
-    let diverging = "train --coordinators @cluster --job spoilt --model deepfm --hidden 16 --schema \
-         @schema.toml --train @train.csv --batch-size 10 --shards 4 --optimizer-dense sgd \
-         --lr-dense 1e30 --on-nonfinite skip --out @spoilt";
+    let diverging = "train --coordinators @cluster --job spoilt --model deepfm --set \
+        model.hidden=[16] --schema @schema.toml --train @train.csv --batch-size 10 --set \
+        job.shards=4 dense.optimizer=sgd dense.lr=1e30 on_nonfinite=skip train.log_dir=@spoilt";
     assert!(
         error_line(&cluster.worker(diverging)).contains("train.csv"),
         "a diverged run must fail"
@@ -245,7 +224,7 @@ fn sigterm_ends_a_worker_cleanly() {
 
 #[test]
 fn stopped_worker_exits_with_stopped_status() {
-    let ended = stop_after_some_steps("--stopped-status 75").unwrap_err();
+    let ended = stop_after_some_steps("--set stopped_status=75").unwrap_err();
     assert!(ended.to_string().contains("75"), "{ended}");
 }
 
@@ -278,8 +257,8 @@ fn resumed_training_appends_to_evaluation_log() {
     let lines = |epochs: u32| {
         let trained = cluster.worker(&format!(
             "train --coordinators @cluster --job goes-on --model lr --schema @schema.toml \
-             --train @train.csv --batch-size 100 --shards 4 --out @out --epochs {epochs} \
-             --eval-every 20steps --eval-data @test.csv",
+             --train @train.csv --batch-size 100 --set job.shards=4 train.log_dir=@out --epochs \
+             {epochs} --set validation.every=20steps data.validation=@test.csv",
         ));
         assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
         std::fs::read_to_string(cluster.path("out").join("evaluations.jsonl")).unwrap()
@@ -293,9 +272,9 @@ fn resumed_training_appends_to_evaluation_log() {
 /// Starts a worker whose training outlasts the test, and waits for its first steps.
 fn start_long_training(cluster: &TestCluster, more: &str) -> Process {
     let arguments = cluster.arguments(&format!(
-        "train --coordinators @cluster --job long --model lr --schema @schema.toml --train \
-         @train.csv --batch-size 16 --epochs 100000 --shards 4 --out @out --log-every 5steps \
-         {more}",
+        "train --coordinators @cluster --job long --model lr --schema @schema.toml \
+         --train @train.csv --batch-size 16 --epochs 100000 --set job.shards=4 train.log_dir=@out \
+         train.log_every=5steps {more}",
     ));
     let mut worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
     let log = cluster.path("out").join("metrics.jsonl");
@@ -320,7 +299,8 @@ fn stop_after_some_steps(more: &str) -> Result<(), Error> {
 }
 
 /// A command that resets the job of [`start_long_training`].
-const FRESH: &str = "train --coordinators @cluster --job long --model lr --schema @schema.toml --train @train.csv --shards 4 --fresh";
+const FRESH: &str = "train --coordinators @cluster --job long --model lr --schema @schema.toml \
+    --train @train.csv --set job.shards=4 --fresh";
 
 #[test]
 #[ignore = "slow"]
@@ -328,7 +308,7 @@ fn fresh_is_rejected_while_another_chief_trains() {
     let cluster = TestCluster::with_clicks();
     let mut worker = start_long_training(&cluster, "");
     let rejected = error_line(&cluster.worker(FRESH));
-    assert!(rejected.contains("--worker-index"), "{rejected}");
+    assert!(rejected.contains("`job.worker`"), "{rejected}");
     assert!(worker.poll().unwrap().is_none(), "{}", worker.tail());
 }
 
@@ -348,7 +328,7 @@ fn errors_name_the_flag_file_and_column() {
     let cluster = TestCluster::with_clicks();
     cluster.file("nan.csv", "user,items,x,click\n1,2,0.5,1\n1,2,0.5,nan\n");
     cluster.file("wrong.toml", &SCHEMA.replace("\"user\"", "\"usr\""));
-    let base = "--coordinators @cluster --job bad --shards 4";
+    let base = "--coordinators @cluster --job bad --set job.shards=4";
     let unreachable = "train --coordinators 127.0.0.1:1 --job bad --model lr --schema @schema.toml --train @train.csv";
     let failed = 1;
     let usage = 2;
@@ -359,20 +339,23 @@ fn errors_name_the_flag_file_and_column() {
         (failed, format!("train {base} --model lr --schema @schema.toml --train @none.csv"), vec!["none.csv"]),
         (failed, format!("train {base} --model lr --schema @schema.toml --train @nan.csv"), vec!["nan.csv", "3", "click"]),
         (failed, "train --coordinators @cluster --job typo --model lr --schema @wrong.toml --train @train.csv".into(), vec!["usr", "user", "train.csv"]),
-        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --device cuda:x"), vec!["--device", "cuda:x"]),
-        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --log-every often"), vec!["--log-every"]),
-        (usage, format!("train {base} --model deepfm --schema @schema.toml --train @train.csv --hidden 8,0"), vec!["--hidden", "0"]),
+        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --device cuda:x"), vec!["`device`", "cuda:x"]),
+        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --set \
+            train.log_every=often"), vec!["`train.log_every`"]),
+        (usage, format!("train {base} --model deepfm --schema @schema.toml --train @train.csv \
+            --set model.hidden=[8,0]"), vec!["`model.hidden`", "0"]),
         (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --config @schema.toml"), vec!["--config", "dim"]),
         (failed, "evaluate --coordinators @cluster --job none --model lr --schema @schema.toml --data @test.csv".into(), vec!["none"]),
-        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --patience 2"), vec!["--eval-every", "--patience"]),
+        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --set \
+            validation.patience=2"), vec!["`data.validation`", "[validation]"]),
         // These must fail before training or --fresh touches the cluster, whose address is
         // unreachable.
         (failed, format!("{unreachable} --test @none.csv"), vec!["none.csv"]),
-        (failed, format!("{unreachable} --eval-every 5steps --eval-data @none.csv"), vec!["none.csv"]),
-        (usage, format!("{unreachable} --lr-steps 5"), vec!["--lr-steps"]),
-        (usage, format!("{unreachable} --clip-norm nan"), vec!["--clip-norm"]),
-        (usage, format!("{unreachable} --init-std=-1"), vec!["table", "init.normal.std"]),
-        (usage, format!("{unreachable} --optimizer-dense rowwise-adagrad"), vec!["dense weights", "rowwise_adagrad"]),
+        (failed, format!("{unreachable} --set validation.every=5steps data.validation=@none.csv"), vec!["none.csv"]),
+        (usage, format!("{unreachable} --set sparse.lr_steps=5 dense.lr_steps=5"), vec!["`lr_steps`"]),
+        (usage, format!("{unreachable} --set clip_norm=nan"), vec!["`clip_norm`"]),
+        (usage, format!("{unreachable} --set model.init_std=-1"), vec!["table", "init.normal.std"]),
+        (usage, format!("{unreachable} --set dense.optimizer=rowwise-adagrad"), vec!["dense weights", "rowwise_adagrad"]),
     ] {
         let text = cluster.worker(&arguments);
         assert_eq!(text.status.code(), Some(status), "{arguments}");
@@ -382,13 +365,13 @@ fn errors_name_the_flag_file_and_column() {
     let differs = "train --coordinators @cluster --job other --model lr --schema @schema.toml --train \
          @train.csv --batch-size 500";
     assert!(cluster.worker(differs).status.success());
-    let reseeded = cluster.worker(&format!("{differs} --seed 2"));
+    let reseeded = cluster.worker(&format!("{differs} --set train.seed=2"));
     assert!(reseeded.status.success(), "{}", String::from_utf8_lossy(&reseeded.stderr));
     // This is rejected before the job is deleted, so the job keeps its optimizer.
-    let rejected = cluster.worker(&format!("{differs} --fresh --replicas 4"));
+    let rejected = cluster.worker(&format!("{differs} --fresh --set job.replicas=4"));
     let text = String::from_utf8_lossy(&rejected.stderr);
     assert!(rejected.status.code() == Some(usage) && text.contains("replicas"), "{text}");
-    let changed = cluster.worker(&format!("{differs} --seed 2 --lr-table 0.9"));
+    let changed = cluster.worker(&format!("{differs} --set train.seed=2 sparse.lr=0.9"));
     let text = String::from_utf8_lossy(&changed.stderr);
     assert!(text.contains("already trained") && text.contains("lr 0.05 → 0.9"), "{text}");
 }
@@ -418,7 +401,8 @@ fn changed_schema_is_rejected_and_changes_nothing() {
 fn training_after_the_schedule_has_ended_is_rejected() {
     let cluster = TestCluster::with_clicks();
     let train = "train --coordinators @cluster --job ended --model lr --schema @schema.toml \
-                 --batch-size 100 --lr-schedule cosine --lr-steps 20 --train";
+        --batch-size 100 --set sparse.lr_schedule=cosine dense.lr_schedule=cosine \
+        sparse.lr_steps=20 dense.lr_steps=20 --train";
     for _ in 0..2 {
         assert!(cluster.worker(&format!("{train} @train.csv")).status.success());
     }
@@ -429,16 +413,7 @@ fn training_after_the_schedule_has_ended_is_rejected() {
 #[test]
 #[ignore = "slow"]
 fn custom_loop_example_learns() {
-    let cluster = TestCluster::start();
-    let example = std::path::Path::new(env!("CARGO_BIN_EXE_downpour-worker"))
-        .with_file_name("examples")
-        .join("custom_loop");
-    let output = Command::new(example)
-        .arg(cluster.processes.coordinator_addresses())
-        .output()
-        .expect("cargo builds examples for tests");
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = TestCluster::start().example("custom_loop");
     let auc: f64 = text.split([' ', ',']).nth(1).and_then(|word| word.parse().ok()).unwrap();
     assert!(auc > 0.75, "{text}");
 }
@@ -449,11 +424,13 @@ fn early_stopping_ends_training() {
     let cluster = TestCluster::with_clicks();
     cluster.file(
         "run.toml",
-        "model = \"lr\"\nbatch_size = 100\nepochs = 100\nlr_table = 1e-20\nlr_dense = 1e-20\n",
+        "model.name = 'lr'\nsparse.lr = 1e-20\ndense.lr = 1e-20\n\
+         [train]\nbatch_size = 100\nepochs = 100",
     );
     let trained = cluster.worker(
-        "train --config @run.toml --coordinators @cluster --job patient --schema @schema.toml --train @train.csv --shards 4 \
-         --out @out --eval-every 20steps --eval-data @test.csv --patience 2",
+        "train --config @run.toml --coordinators @cluster --job patient --schema @schema.toml \
+         --train @train.csv --set job.shards=4 train.log_dir=@out validation.every=20steps \
+         data.validation=@test.csv validation.patience=2",
     );
     assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
     let evaluations =
@@ -473,9 +450,11 @@ fn binary_objective_rejects_out_of_range_labels() {
         "[[label]]\ncolumn = \"label\"\n[[key]]\ncolumn = \"index\"\nraw = true\ndim = 1\n";
     cluster.file("schema.toml", schema);
     cluster.file("train.libsvm", "+1 1:1\n-1 2:1\n");
-    let train = "train --coordinators @cluster --model lr --schema @schema.toml --train @train.libsvm --shards 4";
+    let train = "train --coordinators @cluster --model lr --schema @schema.toml \
+        --train @train.libsvm --set job.shards=4";
     let rejected = error_line(&cluster.worker(&format!("{train} --job binary")));
     assert!(rejected.contains("train.libsvm: row 2, column \"label\": label -1 "), "{rejected}");
-    let trained = cluster.worker(&format!("{train} --job regression --objective regression"));
+    let trained =
+        cluster.worker(&format!("{train} --job regression --set model.objective=regression"));
     assert!(trained.status.success(), "{}", String::from_utf8_lossy(&trained.stderr));
 }

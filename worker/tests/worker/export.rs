@@ -89,9 +89,6 @@ columns = ["text", "age"]
 column = "click"
 "#;
 
-const RANKING: &str =
-    "dim = 4\n[[key]]\ncolumn = \"user\"\nraw = true\n[[key]]\ncolumn = \"item\"\n";
-
 const SCORE_PY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/tests/score.py");
 
 /// Runs `python3` with the packages that `cargo xtask test` installs.
@@ -182,22 +179,22 @@ fn compare_with_the_worker(models: &[(&str, &str, &str)], export_flags: &[&str])
         command.args(line.split_whitespace()).args(["--coordinators", &coordinators]);
         succeed(command.current_dir(&dir))
     };
-    for (model, schema, more) in models {
+    for (number, (model, schema, more)) in models.iter().enumerate() {
         let (text, logits): (String, &[bool]) = match *schema {
             "binary" => (SCHEMA.into(), &[true]),
             "regression" => (SCHEMA.into(), &[false]),
             "mixed" => (format!("{SCHEMA}{watch}"), &[true, false]),
-            "dims" => (SCHEMA.replace("raw = true", "raw = true\ndim = 7") + watch, &[true, false]),
             "keys" => (format!("{keys}[[label]]\ncolumn = 'click'"), &[true]),
             "numbers" => (numbers_and_label.into(), &[true]),
-            _ => (RANKING.into(), &[false]),
+            other => panic!("unknown schema {other}"),
         };
         cluster.file("schema.toml", &text);
-        let job = &format!("{model}-{schema}");
+        let job = &format!("{model}-{schema}-{number}");
         let to = format!("file://{dir}/checkpoints");
-        let common = format!("--job {job} --train train.parquet");
-        let flags = "--schema schema.toml --init-std 0.3 --seed 11 --shards 2 --batch-size 100";
-        run(worker, &format!("train {common} {flags} --model {model} {more} --checkpoint-to {to}"));
+        let common = format!("--job {job}");
+        let flags = "--train train.parquet --schema schema.toml --batch-size 100 --set \
+            model.init_std=0.3 job.seed=11 train.seed=11 job.shards=2";
+        run(worker, &format!("train {common} {flags} --model {model} {more} --checkpoints {to}"));
         run(worker, &format!("evaluate {common} --data test.parquet --scores scores"));
         let ours = numbers(&std::fs::read_to_string(format!("{dir}/scores")).unwrap());
         assert_eq!(ours.len(), 300 * logits.len(), "{job}");
@@ -236,10 +233,9 @@ fn compare_with_the_worker(models: &[(&str, &str, &str)], export_flags: &[&str])
 #[test]
 fn exported_model_scores_match_the_worker() {
     let models = [
-        ("lr", "binary", "--lr-table 0.1"),
-        ("deepfm", "mixed", "--hidden 16,8 --norm batch --compression on"),
-        ("wide-deep", "dims", "--hidden 16,8 --norm layer"),
-        ("mf-bpr", "ranking", ""),
+        ("lr", "binary", "--set sparse.lr=0.1"),
+        ("deepfm", "mixed", "--set model.hidden=[16,8] model.norm=batch job.compression=on"),
+        ("deepfm", "binary", "--set model.hidden=[16,8] model.norm=layer"),
     ];
     compare_with_the_worker(&models, &[]);
 }
@@ -249,12 +245,12 @@ fn exported_model_scores_match_the_worker() {
 fn other_model_options_score_as_in_the_worker() {
     let models = [
         ("lr", "keys", ""),
-        ("lr", "numbers", "--lr-dense 0.01"),
-        ("lr", "regression", "--objective regression"),
-        ("wide-deep", "binary", "--hidden 16,8 --dropout 0.5"),
-        ("wide-deep", "keys", "--hidden 8 --norm batch"),
-        ("deepfm", "keys", "--hidden 8 --norm layer"),
-        ("deepfm", "regression", "--hidden 16 --objective regression"),
+        ("lr", "numbers", "--set dense.lr=0.01"),
+        ("lr", "regression", "--set model.objective=regression"),
+        ("deepfm", "binary", "--set model.hidden=[16,8] model.dropout=0.5"),
+        ("deepfm", "keys", "--set model.hidden=[8] model.norm=batch"),
+        ("deepfm", "keys", "--set model.hidden=[8] model.norm=layer"),
+        ("deepfm", "regression", "--set model.hidden=[16] model.objective=regression"),
     ];
     compare_with_the_worker(&models, &[]);
 }
@@ -262,7 +258,7 @@ fn other_model_options_score_as_in_the_worker() {
 #[test]
 #[ignore = "slow"]
 fn other_export_options_score_as_in_python() {
-    let models = [("deepfm", "binary", "--hidden 8")];
+    let models = [("deepfm", "binary", "--set model.hidden=[8]")];
     let flags = ["--rows fp16", "--rows int8 --min-count 3", "--unseen zero"];
     compare_with_the_worker(&models, &flags);
 }
@@ -372,8 +368,8 @@ fn every_type_scores_as_in_the_worker() {
         };
         let top = "dim = 2\nmissing = ['-1']";
         cluster.file("typed.toml", &format!("{top}{inputs}[[label]]\ncolumn = 'y'"));
-        let model = "--model wide-deep --hidden 8 --init-std 0.3 --schema typed.toml";
-        run(worker, &format!("train --job {job} --shards 1 {model} --train {data}"));
+        let model = "--model deepfm --set model.hidden=[8] model.init_std=0.3 --schema typed.toml";
+        run(worker, &format!("train --job {job} --set job.shards=1 {model} --train {data}"));
         run(worker, &format!("evaluate --job {job} --data {data} --scores scores"));
         let export = format!("export {job} --take --from file://{dir}/saved --to {job}");
         run(&worker.with_file_name("psctl"), &export);

@@ -1,16 +1,13 @@
 //! Integration tests of the SDK and of `downpour-worker`, in one binary to save compile time.
+//! A test that needs no LibTorch belongs in `crates/engine/tests`.
 
 mod binary;
 mod cases;
-mod clocks;
 mod docs;
-mod elastic;
 mod export;
 mod models;
 mod operators;
-mod overlap;
 mod resume;
 mod sdk;
-mod size;
 mod staleness;
 mod support;

@@ -1,17 +1,17 @@
 //! Compares shared running statistics and the loss of several labels with plain LibTorch.
 
-use downpour::{Features, Job, Paths, Schema, Sgd, models};
+use downpour::{Features, Paths, Schema, Sgd, models};
 use tch::nn::{self, ModuleT, VarStore};
 use tch::{Device, Kind, Reduction, Tensor};
 
-use crate::support::{TestCluster, clicks, floats};
+use crate::support::{TestCluster, clicks, floats, unshuffled};
 
 #[test]
 fn running_statistics_are_shared_and_match_a_local_layer() {
     let cluster = TestCluster::start();
     let data = cluster.file("train.csv", &clicks(200));
     let layer = |vars: &VarStore| nn::batch_norm1d(vars.root() / "norm", 2, Default::default());
-    let open = || -> Job { cluster.cluster.job("norm").shards(4).open().unwrap() };
+    let open = || cluster.job("norm");
     let [vars, local_vars, other_vars] = [(); 3].map(|()| VarStore::new(Device::Cpu));
     let shared = layer(&vars);
     let local = layer(&local_vars);
@@ -19,7 +19,8 @@ fn running_statistics_are_shared_and_match_a_local_layer() {
     let job = open();
     job.dense("net", &vars, Sgd::lr(0.1).warm_up(5).decay(0.1)).unwrap();
     let features = Features::new().dense(["user", "x"]).label("click");
-    let mut steps = job.train(Paths::new([data]), features).batch_size(20).start().unwrap();
+    let mut steps =
+        job.train(Paths::new([data]), features).options(&unshuffled(20)).unwrap().start().unwrap();
     while let Some(step) = steps.next().unwrap() {
         // A step in evaluation mode observes nothing.
         let train = step.clock() != 3;
@@ -44,8 +45,9 @@ fn loss_applies_masks_and_sample_class_and_label_weights() {
     let schema = "weight = 'w'\n[[label]]\ncolumn = 'a'\npositive_weight = 6\nnegative_weight = 2\n\
         [[label]]\ncolumn = 'b'\nobjective = 'regression'\nloss_weight = 0.1\n[[label]]\ncolumn = 'c'";
     let features = Features::from_schema(&Schema::parse(schema).unwrap(), Default::default());
-    let job = cluster.cluster.job("loss").shards(1).open().unwrap();
-    let mut steps = job.train(Paths::new([data]), features).shuffle(false).start().unwrap();
+    let job = cluster.job("loss");
+    let mut steps =
+        job.train(Paths::new([data]), features).options(&unshuffled(4)).unwrap().start().unwrap();
     let step = steps.next().unwrap().unwrap();
     let outputs = Tensor::linspace(-2.0, 3.0, 12, (Kind::Float, Device::Cpu)).view([4, 3]);
     let outputs = outputs.set_requires_grad(true);

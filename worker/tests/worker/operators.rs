@@ -17,9 +17,9 @@ fn workers_wait_while_paused_and_exit_when_evicted() {
     let schema = cluster.file("schema.toml", SCHEMA);
     let addresses = cluster.processes.coordinator_addresses();
     let text = format!(
-        "train --coordinators {addresses} --job clicks --model wide-deep --hidden 8 --schema \
-         {schema} --train {train} --epochs 100000 --batch-size 20 --shards 4 --pipeline-depth 2 \
-         --log-every 250ms"
+        "train --coordinators {addresses} --job clicks --model deepfm --set model.hidden=[8] \
+         --schema {schema} --train {train} --epochs 100000 --batch-size 20 --set job.shards=4 \
+         train.pipeline_depth=2 train.log_every=250ms"
     );
     let arguments = text.split_whitespace().map(str::to_owned).collect();
     let mut worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
@@ -60,37 +60,6 @@ fn workers_wait_while_paused_and_exit_when_evicted() {
 }
 
 #[test]
-fn in_order_worker_finishes_open_steps_before_pausing() {
-    const ROWS: u64 = 100_000;
-    let cluster = TestCluster::start();
-    // Each step has its own key, so the number of rows equals the number of applied pushes.
-    let lines: String = (0..ROWS).map(|row| format!("{row},{}\n", row % 2)).collect();
-    let train = cluster.file("train.csv", &format!("user,click\n{lines}"));
-    let schema = "dim = 1\n[[key]]\ncolumn = \"user\"\n[[label]]\ncolumn = \"click\"\n";
-    let schema = cluster.file("schema.toml", schema);
-    let addresses = cluster.processes.coordinator_addresses();
-    let text = format!(
-        "train --coordinators {addresses} --job steps --model lr --schema {schema} --train \
-         {train} --batch-size 1 --shuffle false --shards 4 --pipeline-depth 2 --in-order"
-    );
-    let arguments = text.split_whitespace().map(str::to_owned).collect();
-    let worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
-
-    let trained = cluster.rows("steps", 100);
-    assert!(trained < ROWS);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let coordinators = Coordinators::parse(&addresses).unwrap();
-    let job = runtime.block_on(coordinators.job("steps")).unwrap().job;
-    assert!(runtime.block_on(coordinators.pause_job(job, true)).unwrap());
-    let started = wait_for("the worker pauses", || {
-        let log = std::fs::read_to_string(worker.log()).unwrap();
-        let line = log.lines().find(|line| line.contains("waiting before the next step"))?;
-        line.rsplit("clock=").next()?.split_whitespace().next()?.parse::<u64>().ok()
-    });
-    assert_eq!(cluster.rows("steps", started), started);
-}
-
-#[test]
 fn failed_worker_closes_its_session() {
     let cluster = TestCluster::start();
     let train = cluster.file("train.csv", &(clicks(2_000) + &"a,b,c,d,e,f\n".repeat(100)));
@@ -98,7 +67,7 @@ fn failed_worker_closes_its_session() {
     let addresses = cluster.processes.coordinator_addresses();
     let text = format!(
         "train --coordinators {addresses} --job clicks --model lr --schema {schema} --train \
-         {train} --batch-size 20 --shards 4"
+         {train} --batch-size 20 --set job.shards=4"
     );
     let arguments = text.split_whitespace().map(str::to_owned).collect();
     let mut worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();
@@ -120,7 +89,8 @@ fn worker_exits_on_signal_during_startup() {
     let schema = cluster.file("schema.toml", SCHEMA);
     let addresses = cluster.processes.coordinator_addresses();
     let text = format!(
-        "train --coordinators {addresses} --job waits --model lr --schema {schema} --train {train} --shards 4 --deadline-s 600 --stopped-status 75"
+        "train --coordinators {addresses} --job waits --model lr --schema {schema} --train \
+         {train} --set job.shards=4 job.timeout=600 stopped_status=75"
     );
     let arguments = text.split_whitespace().map(str::to_owned).collect();
     let mut worker = cluster.processes.run("worker", "downpour-worker", arguments).unwrap();

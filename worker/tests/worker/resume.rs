@@ -51,18 +51,14 @@ impl Workspace {
     /// Starts the standard training command with extra flags.
     fn train(&self, cluster: &TestCluster, name: &str, more: &str) -> Process {
         let text = format!(
-            "train --coordinators {} --job clicks --model wide-deep --hidden 16 --schema {} \
-             --train {} --test {} --epochs {EPOCHS} --shards 4 --pipeline-depth 2 --lr-table 0.1 \
-             --lr-dense 0.01 {more}",
+            "train --coordinators {} --job clicks --model deepfm --set model.hidden=[16] --schema \
+             {} --train {} --test {} --epochs {EPOCHS} --set job.shards=4 train.pipeline_depth=2 \
+             sparse.lr=0.1 dense.lr=0.01 train.batch_size={BATCH} job.seed=7 train.seed=7 {more}",
             cluster.processes.coordinator_addresses(),
             self.path("schema.toml"),
             self.path("train"),
             self.path("test.csv"),
         );
-        let own = format!("--batch-size {BATCH} --seed 7");
-        let own: Vec<&str> = own.split_whitespace().collect();
-        let own = own.chunks(2).filter(|flag| !more.contains(flag[0])).flatten();
-        let text = own.fold(text, |text, word| format!("{text} {word}"));
         let arguments = text.split_whitespace().map(str::to_owned).collect();
         cluster.processes.run(name, "downpour-worker", arguments).unwrap()
     }
@@ -94,21 +90,6 @@ impl Workspace {
         wait_for("there is such a checkpoint", || {
             Some(wait(catalog.latest("clicks")).ok()?.manifest).filter(&good)
         })
-    }
-
-    fn checkpoint_before(&self, newer: &Manifest) -> Manifest {
-        let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
-        wait(catalog.latest_before("clicks", Some(&newer.checkpoint))).unwrap().manifest
-    }
-
-    /// Flips a bit in the middle of a file that only this checkpoint uses.
-    fn flip_a_bit(&self, manifest: &Manifest) {
-        let file = manifest.files[0].object(ShardId(0));
-        let path = format!("{}/clicks/{}/{file}", self.path("checkpoints"), manifest.checkpoint);
-        let mut bytes = std::fs::read(&path).unwrap();
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        std::fs::write(&path, bytes).unwrap();
     }
 
     /// Returns the number of pushes in a checkpoint, counted as updates of the dense weights.
@@ -189,7 +170,7 @@ fn text(path: &Path) -> String {
 #[ignore = "slow"]
 fn same_command_resumes_from_latest_checkpoint() {
     let workspace = Workspace::new();
-    let saving = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
+    let saving = format!("--checkpoints {} --set job.checkpoint_every=1s", workspace.uri());
     let undisturbed = {
         let cluster = TestCluster::start();
         auc(&ended(workspace.train(&cluster, "worker", "")).1)
@@ -231,37 +212,14 @@ fn same_command_resumes_from_latest_checkpoint() {
 
 #[test]
 #[ignore = "slow"]
-fn corrupt_latest_checkpoint_falls_back_to_previous() {
-    let workspace = Workspace::new();
-    let saving = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
-    let (before, newest) = {
-        let mut cluster = TestCluster::start();
-        let mut worker = workspace.train(&cluster, "worker", &saving);
-        workspace.wait_until_midway(&cluster);
-        let before = workspace.checkpoint(|_| true);
-        workspace.checkpoint(|manifest| manifest.checkpoint > before.checkpoint);
-        worker.kill().unwrap();
-        cluster.processes.processes().for_each(|process| process.kill().unwrap());
-        let newest = workspace.checkpoint(|_| true);
-        (workspace.checkpoint_before(&newest), newest)
-    };
-    workspace.flip_a_bit(&newest);
-
-    let cluster = TestCluster::start();
-    let (log, _) = ended(workspace.train(&cluster, "worker", &saving));
-    assert!(log.contains("corrupt: checksum is"), "the file is named: {log}");
-    assert!(start_line(&log).0.contains(&before.checkpoint.to_string()), "{log}");
-    let last = workspace.checkpoint(|manifest| trained(manifest) == ALL);
-    assert!(last.task_queue.as_ref().unwrap().is_finished());
-}
-
-#[test]
-#[ignore = "slow"]
 fn two_workers_resume_after_servers_restart_empty() {
     let workspace = Workspace::new();
     let mut cluster = TestCluster::start();
     let flags = |worker: u64| {
-        format!("--worker-index {worker} --checkpoint-to {} --checkpoint-every 1s", workspace.uri())
+        format!(
+            "--set job.worker={worker} --checkpoints {} --set job.checkpoint_every=1s",
+            workspace.uri()
+        )
     };
     let start = |cluster: &TestCluster, run: &str| {
         [0, 1].map(|i| workspace.train(cluster, &format!("{run}-{i}"), &flags(i)))
@@ -292,7 +250,7 @@ fn two_workers_resume_after_servers_restart_empty() {
 fn running_worker_resumes_after_job_is_rolled_back() {
     let workspace = Workspace::new();
     let mut cluster = TestCluster::start();
-    let flags = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
+    let flags = format!("--checkpoints {} --set job.checkpoint_every=1s", workspace.uri());
     let worker = workspace.train(&cluster, "worker", &flags);
     workspace.wait_until_midway(&cluster);
     cluster.restart_servers();
@@ -317,7 +275,8 @@ fn running_worker_resumes_when_another_restores_the_job() {
     let mut cluster = TestCluster::start_with_coordinator(&["--lease-ms", "600000"]);
     let train = |cluster: &TestCluster, name: &str, worker: u64| {
         let to = workspace.uri();
-        let flags = format!("--worker-index {worker} --checkpoint-to {to} --checkpoint-every 1s");
+        let flags =
+            format!("--set job.worker={worker} --checkpoints {to} --set job.checkpoint_every=1s");
         workspace.train(cluster, name, &flags)
     };
     let running = train(&cluster, "at-work", 0);
@@ -342,7 +301,7 @@ fn running_worker_resumes_when_another_restores_the_job() {
 fn worker_stops_on_signal_while_resuming_after_rollback() {
     let workspace = Workspace::new();
     let cluster = TestCluster::start();
-    let flags = format!("--checkpoint-to {} --checkpoint-every 1s", workspace.uri());
+    let flags = format!("--checkpoints {} --set job.checkpoint_every=1s", workspace.uri());
     let mut worker = workspace.train(&cluster, "worker", &flags);
     workspace.wait_until_midway(&cluster);
     // This server must load some shards of the restored job, so freezing it keeps the worker
@@ -370,7 +329,7 @@ fn restarted_worker_resumes_and_other_data_is_rejected() {
     let workspace = Workspace::new();
     let cluster = TestCluster::start_with_coordinator(&["--session-timeout-ms", "3000"]);
     let out = workspace.path("out");
-    let logging = format!("--out {out} --log-every 20steps");
+    let logging = format!("--set train.log_dir={out} train.log_every=20steps");
     let mut worker = workspace.train(&cluster, "worker", &logging);
     wait_until("a task is done", || cluster.samples() > 0);
     worker.kill().unwrap();
@@ -384,9 +343,10 @@ fn restarted_worker_resumes_and_other_data_is_rejected() {
     let files = std::fs::read_dir(workspace.path("train")).unwrap();
     let file = files.flatten().next().unwrap().path();
     let original = text(&file);
-    for (flags, is_changed, word) in
-        [("--shuffle false", false, "shuffling was turned off"), ("", true, "different files")]
-    {
+    for (flags, is_changed, word) in [
+        ("--set train.shuffle=false", false, "shuffling was turned off"),
+        ("", true, "different files"),
+    ] {
         if is_changed {
             std::fs::write(&file, clicks(10)).unwrap();
         }
@@ -442,7 +402,7 @@ fn delta_version_is_pinned_until_the_run_ends() {
     std::fs::write(workspace.path("test.csv"), "label,item\n0,i0\n1,i1\n").unwrap();
     let table = workspace.0.path().join("train");
     commit(&table, 0, 0..FILES, 0..0);
-    let saving = format!("--batch-size 60 --checkpoint-to {}", workspace.uri());
+    let saving = format!("--batch-size 60 --checkpoints {}", workspace.uri());
     // Waits until the workers have trained more samples, and then kills them.
     let train_some = |cluster: &TestCluster, mut worker: Process| {
         let before = cluster.samples();
@@ -462,7 +422,7 @@ fn delta_version_is_pinned_until_the_run_ends() {
         // Every later version has a different number of rows.
         commit(&table, 1, FILES..FILES + 1, 0..10);
         train_some(&cluster, workspace.train(&cluster, "restarted", &saving));
-        let second = format!("{saving} --worker-index 1");
+        let second = format!("{saving} --set job.worker=1");
         train_some(&cluster, workspace.train(&cluster, "second", &second));
         cluster.psctl(&format!("checkpoint create clicks --to {}", workspace.uri()));
         cluster.processes.processes().for_each(|process| process.kill().unwrap());

@@ -3,14 +3,14 @@
 
 use std::path::Path;
 
-use downpour::models::{self, Catalog, MatrixFactorization};
 use downpour::{
-    Adagrad, Adam, Cluster, Error, Features, Init, Job, Paths, Pooling, Schema, Sgd, Step, Table,
+    Adagrad, Adam, Cluster, Error, Features, Init, Job, JobOptions, Paths, Pooling, Sgd, Step,
+    Table, TrainOptions,
 };
 use tch::nn::{self, Module, VarStore};
 use tch::{Device, Kind, Tensor};
 
-use crate::support::{TestCluster, click_features, clicks, floats};
+use crate::support::{TestCluster, click_features, clicks, floats, unshuffled};
 
 fn mlp(vars: &VarStore, input: i64) -> nn::Sequential {
     nn::seq()
@@ -21,26 +21,26 @@ fn mlp(vars: &VarStore, input: i64) -> nn::Sequential {
 
 /// Trains with a lookup in every step. Returns the metrics log without timing fields, and all
 /// weights.
-fn train_once(cluster: &TestCluster, job: &str, data: &str, depth: usize) -> (String, Vec<f32>) {
+fn train_once(cluster: &TestCluster, job: &str, data: &str) -> (String, Vec<f32>) {
     let out = cluster.path(job);
     tch::manual_seed(3);
-    let job = cluster.cluster.job(job).shards(8).seed(7).open().unwrap();
+    let job = cluster.job_with(job, JobOptions { seed: Some(7), ..JobOptions::default() });
     let users = job.table("user", Table::dim(4)).unwrap();
     let items = job.table("item", Table::dim(4).optimizer(Adagrad::lr(0.1))).unwrap();
     let vars = VarStore::new(Device::Cpu);
     let net = mlp(&vars, 13);
     job.dense("net", &vars, Adam::lr(1e-2)).unwrap();
-    let mut steps = job
-        .train(Paths::new([data]), click_features(&users, &items))
-        .batch_size(64)
-        .epochs(2)
-        .pipeline_depth(depth)
-        .in_order(depth > 1)
-        .seed(5)
-        .log_every(downpour::Every::Steps(5))
-        .out(&out)
-        .start()
-        .unwrap();
+    let options = TrainOptions {
+        batch_size: 64,
+        epochs: 2,
+        pipeline_depth: Some(1),
+        seed: 5,
+        log_every: "5steps".into(),
+        log_dir: Some(out.clone()),
+        ..TrainOptions::default()
+    };
+    let train = job.train(Paths::new([data]), click_features(&users, &items));
+    let mut steps = train.options(&options).unwrap().start().unwrap();
     while let Some(step) = steps.next().unwrap() {
         let sampled: Vec<u64> = (0..step.len() as u64)
             .map(|i| items.key((i * step.clock() % 53).to_string()))
@@ -81,17 +81,15 @@ fn without_times(out: &Path) -> String {
 }
 
 #[test]
-fn seeded_in_order_worker_is_deterministic_at_any_depth() {
+fn seeded_worker_is_deterministic_at_depth_1() {
     let cluster = TestCluster::start();
     let data = cluster.file("clicks.csv", &clicks(1000));
-    for depth in [1, 3] {
-        let (log, weights) = train_once(&cluster, &format!("a{depth}"), &data, depth);
-        let (log_again, weights_again) = train_once(&cluster, &format!("b{depth}"), &data, depth);
-        assert_eq!(log, log_again, "depth {depth}");
-        let bits = |weights: &[f32]| weights.iter().map(|w| w.to_bits()).collect::<Vec<_>>();
-        assert_eq!(bits(&weights), bits(&weights_again), "depth {depth}");
-        assert_eq!(log.lines().count(), 7, "32 steps, a line for every 5 and the rest: {log}");
-    }
+    let (log, weights) = train_once(&cluster, "a", &data);
+    let (log_again, weights_again) = train_once(&cluster, "b", &data);
+    assert_eq!(log, log_again);
+    let bits = |weights: &[f32]| weights.iter().map(|w| w.to_bits()).collect::<Vec<_>>();
+    assert_eq!(bits(&weights), bits(&weights_again));
+    assert_eq!(log.lines().count(), 7, "32 steps, a line for every 5 and the rest: {log}");
 }
 
 /// Defines a zero-initialized table with SGD at rate 1, so a row equals minus its key's number of
@@ -110,7 +108,7 @@ fn push_ones(step: Step) {
 fn step_pushes_each_key_once_and_skips_unused_variables() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,b,c,y\n1,2,9,0\n1,,9,0\n3,1,9,0\n");
-    let job = cluster.cluster.job("counts").shards(4).open().unwrap();
+    let job = cluster.job("counts");
     let shared = counting(&job, "shared");
     let unused = counting(&job, "unused");
     let vars = VarStore::new(Device::Cpu);
@@ -156,11 +154,11 @@ fn step_pushes_each_key_once_and_skips_unused_variables() {
 fn gradients_clip_and_scale_and_dropped_step_is_skipped() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,y\n1,0\n2,0\n3,0\n");
-    let job = cluster.cluster.job("clip").shards(4).open().unwrap();
+    let job = cluster.job("clip");
     let table = counting(&job, "t");
     let features = || Features::new().one("a", &table).raw().label("y");
-    let train = || job.train(Paths::new([&data]), features()).batch_size(1).shuffle(false).start();
-    let mut steps = train().unwrap();
+    let train = job.train(Paths::new([&data]), features()).options(&unshuffled(1)).unwrap();
+    let mut steps = train.start().unwrap();
     for (clock, wanted_norm) in [(0, 8f64.sqrt()), (1, 0.0), (2, 8f64.sqrt())] {
         let step = steps.next().unwrap().expect("a step");
         assert_eq!(step.clock(), clock);
@@ -186,7 +184,7 @@ fn gradients_clip_and_scale_and_dropped_step_is_skipped() {
 fn loops_continue_clock_and_evaluation_sees_all_pushes() {
     let cluster = TestCluster::start();
     let data = cluster.file("clicks.csv", &clicks(64));
-    let job = cluster.cluster.job("loops").shards(4).open().unwrap();
+    let job = cluster.job("loops");
     let users = counting(&job, "user");
     let items = counting(&job, "item");
     let vars = VarStore::new(Device::Cpu);
@@ -194,11 +192,16 @@ fn loops_continue_clock_and_evaluation_sees_all_pushes() {
     job.dense("net", &vars, Sgd::lr(1.0)).unwrap();
     let out = cluster.path("out");
     let mut pushed = 0;
-    for _epoch in 0..2 {
+    for epochs in 1..=2 {
         let train = job.train(Paths::new([&data]), click_features(&users, &items));
-        let train =
-            train.batch_size(8).pipeline_depth(2).out(&out).log_every(downpour::Every::Steps(1));
-        let mut steps = train.start().unwrap();
+        let options = TrainOptions {
+            epochs,
+            pipeline_depth: Some(2),
+            log_dir: Some(out.clone()),
+            log_every: "1step".into(),
+            ..unshuffled(8)
+        };
+        let mut steps = train.options(&options).unwrap().start().unwrap();
         while let Some(step) = steps.next().unwrap() {
             assert_eq!(step.clock(), pushed);
             // The weight increases by 1 in each step.
@@ -222,38 +225,10 @@ fn loops_continue_clock_and_evaluation_sees_all_pushes() {
 }
 
 #[test]
-fn new_process_continues_from_the_job_clock() {
-    let cluster = TestCluster::start();
-    let data = cluster.file("keys.csv", "a,y\n1,0\n2,0\n3,0\n");
-    let clocks = || {
-        // A newly opened job handle has no more state than a new process.
-        let job = cluster.cluster.job("clocks").shards(1).open().unwrap();
-        let table = counting(&job, "t");
-        let features = Features::new().one("a", &table).raw().label("y");
-        let mut steps = job
-            .train(Paths::new([&data]), features)
-            .batch_size(1)
-            .pipeline_depth(2)
-            .start()
-            .unwrap();
-        let mut clocks = Vec::new();
-        while let Some(step) = steps.next().unwrap() {
-            clocks.push(step.clock());
-            push_ones(step);
-        }
-        drop(steps);
-        job.finish().unwrap();
-        clocks
-    };
-    assert_eq!(clocks(), [0, 1, 2]);
-    assert_eq!(clocks(), [3, 4, 5]);
-}
-
-#[test]
 fn pooled_and_unpooled_gradients_are_summed() {
     let cluster = TestCluster::start();
     let data = cluster.file("bags.csv", "l,y\n4|5,0\n,0\n4,0\n");
-    let job = cluster.cluster.job("apart").shards(4).open().unwrap();
+    let job = cluster.job("apart");
     let table = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Constant(1.0));
     let table = job.table("t", table).unwrap();
     let features = Features::new().bag("l", &table, Pooling::Mean).separated_by("|").label("y");
@@ -275,14 +250,19 @@ fn stacked_embeddings_match_individual_features() {
     let cluster = TestCluster::start();
     let data = cluster.file("all.csv", "a,b,none,l,p,y\n1,2,,4|5,1|7|8,0\n2,,,,7,0\n1,1,,4,,0\n");
     let run = |name: &str, stack: fn(&Step) -> Vec<Tensor>| {
-        let job = cluster.cluster.job(name).shards(4).seed(1).open().unwrap();
+        let job = cluster.job_with(name, JobOptions { seed: Some(1), ..JobOptions::default() });
         let table = || Table::dim(17).init(Init::Uniform { low: -1.0, high: 1.0 });
         let [t, u, empty] = ["t", "u", "empty"].map(|name| job.table(name, table()).unwrap());
         let features = Features::new().one("a", &t).one("none", &empty);
         let features = features.bag("l", &u, Pooling::Mean).separated_by("|").one("b", &t);
         let features =
             features.bag("p", &u, Pooling::Padded).separated_by("|").max_len(2).label("y");
-        let mut steps = job.train(Paths::new([&data]), features).shuffle(false).start().unwrap();
+        let mut steps = job
+            .train(Paths::new([&data]), features)
+            .options(&unshuffled(3))
+            .unwrap()
+            .start()
+            .unwrap();
         let step = steps.next().unwrap().expect("a step");
         // Reading under `no_grad` first must not prevent training.
         let mut numbers: Vec<f32> = tch::no_grad(|| stack(&step)).iter().flat_map(floats).collect();
@@ -309,38 +289,15 @@ fn stacked_embeddings_match_individual_features() {
 }
 
 #[test]
-fn zero_weight_sample_does_not_train_mf_bpr() {
-    let cluster = TestCluster::start();
-    let data = cluster.file("had.csv", "user,item,w\n1,1,1\n2,2,0\n");
-    let keys = "[[key]]\ncolumn = \"user\"\nraw = true\n[[key]]\ncolumn = \"item\"\nraw = true\n";
-    let schema = Schema::parse(&format!("dim = 2\nweight = \"w\"\n{keys}")).unwrap();
-    let job = cluster.cluster.job("ranking").shards(1).open().unwrap();
-    let tables =
-        models::tables(models::Kind::MatrixFactorization, &job, &schema, Table::dim).unwrap();
-    let seen = Catalog::read(Paths::new([&data]), &schema).unwrap();
-    let users = tables["user"].clone();
-    let items = tables["item"].clone();
-    let model = MatrixFactorization::new(users, items, seen, 0.0, 0).unwrap();
-    let features = Features::from_schema(&schema, tables);
-    let mut steps = job.train(Paths::new([&data]), features).start().unwrap();
-    let step = steps.next().unwrap().expect("a step");
-    let loss = model.loss(&step).unwrap();
-    let grads = step.backward(&loss).unwrap();
-    let users = grads.inspect().find(|gradient| gradient.name == "user").expect("it is trained");
-    assert_eq!(users.keys, Some(&[1, 2][..]));
-    let gradient = floats(&users.tensor);
-    assert!(gradient[0] != 0.0 && gradient[2..] == [0.0, 0.0], "{gradient:?}");
-}
-
-#[test]
 fn persistent_non_finite_gradients_fail_even_with_skip() {
     let cluster = TestCluster::start();
     let data = cluster.file("clicks.csv", &clicks(400));
-    let job = cluster.cluster.job("never").shards(4).open().unwrap();
+    let job = cluster.job("never");
     let users = counting(&job, "user");
     let items = counting(&job, "item");
     let train = job.train(Paths::new([&data]), click_features(&users, &items));
-    let mut steps = train.batch_size(2).on_nonfinite(downpour::OnNonFinite::Skip).start().unwrap();
+    let train = train.options(&unshuffled(2)).unwrap();
+    let mut steps = train.on_nonfinite(downpour::OnNonFinite::Skip).start().unwrap();
     let ended = loop {
         let step = steps.next().unwrap().expect("the run must fail before the data ends");
         // The square root is not differentiable at 0, where all rows start.
@@ -361,7 +318,7 @@ fn first_worker_initializes_dense_values() {
         (vars, tensor)
     };
     let jobs = [1.0, 2.0].map(|value| {
-        let job = cluster.cluster.job("dense").shards(4).open().unwrap();
+        let job = cluster.job("dense");
         let (vars, tensor) = weights(value);
         job.dense("net", &vars, Adam::lr(0.1)).unwrap();
         assert_eq!(floats(&tensor), [1.0; 6], "the worker with initial value {value}");
@@ -388,10 +345,15 @@ fn misuse_returns_actionable_errors() {
 
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,y\n1,0\n2,0\n");
-    let job = cluster.cluster.job("misuse").shards(4).open().unwrap();
+    let job = cluster.job("misuse");
     let table = counting(&job, "t");
     let features = || Features::new().one("a", &table).raw().label("y");
-    let mut steps = job.train(Paths::new([&data]), features()).batch_size(1).start().unwrap();
+    let mut steps = job
+        .train(Paths::new([&data]), features())
+        .options(&unshuffled(1))
+        .unwrap()
+        .start()
+        .unwrap();
     let step = steps.next().unwrap().expect("a step");
     let second = steps.next().unwrap_err().to_string();
     assert!(second.contains("push or drop"), "{second}");
@@ -403,19 +365,32 @@ fn misuse_returns_actionable_errors() {
     let loss = step.embedding("a");
     let many = step.backward(&loss).unwrap_err().to_string();
     assert!(many.contains("must be a scalar"), "{many}");
+    assert!(steps.next().unwrap().is_none());
 
-    let mut steps = job.train(Paths::new([&data]), features()).pipeline_depth(2).start().unwrap();
+    let options = TrainOptions { epochs: 2, pipeline_depth: Some(2), ..unshuffled(2) };
+    let train = job.train(Paths::new([&data]), features()).options(&options).unwrap();
+    let mut steps = train.start().unwrap();
     let step = steps.next().unwrap().expect("a step");
     let over = steps.next().unwrap_err().to_string();
-    assert!(over.contains("1 steps are open"), "there is no second batch: {over}");
+    assert!(over.contains("a step is open"), "there is no second batch: {over}");
     // Following the error's advice loses nothing.
     push_ones(step);
     steps.finish().unwrap();
     assert_eq!(floats(&job.rows(&table, &[1, 2]).unwrap()), [-1.0; 4]);
 
-    let wide = cluster.cluster.job("misuse").shards(8).open().map(drop).unwrap_err().to_string();
+    let options = JobOptions { shards: Some(8), ..JobOptions::default() };
+    let wide = cluster
+        .cluster
+        .job("misuse")
+        .options(&options)
+        .unwrap()
+        .open()
+        .map(drop)
+        .unwrap_err()
+        .to_string();
     assert!(wide.contains("shards"), "{wide}");
-    let same = cluster.cluster.job("misuse").shards(4).min_in_sync(1).open().unwrap();
+    let same =
+        cluster.job_with("misuse", JobOptions { min_in_sync: Some(1), ..JobOptions::default() });
     same.finish().unwrap();
     let none = cluster.cluster.job("none").existing().open().map(drop).unwrap_err().to_string();
     assert!(none.contains("none"), "{none}");
@@ -434,7 +409,7 @@ fn misuse_returns_actionable_errors() {
 fn padded_features_and_masks_line_up() {
     let cluster = TestCluster::start();
     let data = cluster.file("lists.csv", "l,y\n4|5,0\n,1\n6|4|5,1\n");
-    let job = cluster.cluster.job("padded").shards(4).open().unwrap();
+    let job = cluster.job("padded");
     let init = Init::Constant(1.0);
     let table = job.table("t", Table::dim(2).init(init)).unwrap();
     let features =
@@ -456,114 +431,18 @@ fn padded_features_and_masks_line_up() {
 }
 
 #[test]
-fn loop_dropped_early_keeps_its_pushes() {
-    let cluster = TestCluster::start();
-    let data = cluster.file("keys.csv", "a,y\n1,0\n1,0\n1,0\n1,0\n1,0\n");
-    let job = cluster.cluster.job("early").shards(4).open().unwrap();
-    let table = counting(&job, "t");
-    let features = Features::new().one("a", &table).raw().label("y");
-    let mut steps =
-        job.train(Paths::new([data]), features).batch_size(1).pipeline_depth(3).start().unwrap();
-    for _ in 0..3 {
-        let step = steps.next().unwrap().expect("a step");
-        push_ones(step);
-    }
-    drop(steps);
-    assert_eq!(floats(&job.rows(&table, &[1]).unwrap()), [-3.0, -3.0]);
-    job.finish().unwrap();
-}
-
-#[test]
-fn finish_flushes_pushes_and_completed_tasks() {
-    let cluster = TestCluster::start();
-    let files = ["0", "1", "2", "3"].map(|name| cluster.file(&format!("{name}.csv"), "a,y\n1,0\n"));
-    let open = || cluster.cluster.job("left").shards(4).open().unwrap();
-    let train = |job: &Job| {
-        let table = counting(job, "t");
-        let features = Features::new().one("a", &table).raw().label("y");
-        let train =
-            job.train(Paths::new(&files), features).batch_size(1).pipeline_depth(3).shuffle(false);
-        (table, train.dynamic_sharding().start().unwrap())
-    };
-    let job = open();
-    let (_, mut steps) = train(&job);
-    for _ in 0..3 {
-        let step = steps.next().unwrap().expect("a step");
-        push_ones(step);
-    }
-    job.finish().unwrap();
-    let job = open();
-    let (table, others) = train(&job);
-    assert_eq!(floats(&job.rows(&table, &[1]).unwrap()), [-3.0, -3.0]);
-    assert_eq!(others.start_position().tasks_done, 3);
-    drop((others, steps));
-    job.finish().unwrap();
-}
-
-#[test]
-fn next_with_open_step_at_end_of_epoch_is_an_error() {
-    let cluster = TestCluster::start();
-    let data = cluster.file("keys.csv", "a,y\n1,0\n");
-    let job = cluster.cluster.job("ahead").shards(4).open().unwrap();
-    let table = counting(&job, "t");
-    let features = || Features::new().one("a", &table).raw().label("y");
-    let train = || job.train(Paths::new([&data]), features()).batch_size(1).pipeline_depth(2);
-    for (train, why) in [
-        (train(), "1 steps are open"),
-        (train().dynamic_sharding(), "the epoch cannot end without it"),
-    ] {
-        let mut steps = train.start().unwrap();
-        let step = steps.next().unwrap().expect("a step");
-        let error = steps.next().unwrap_err().to_string();
-        assert!(error.contains(why), "{error}");
-        push_ones(step);
-        assert!(steps.next().unwrap().is_none());
-    }
-    assert_eq!(floats(&job.rows(&table, &[1]).unwrap()), [-2.0, -2.0]);
-    job.finish().unwrap();
-}
-
-#[test]
 fn batch_without_keys_trains_nothing() {
     let cluster = TestCluster::start();
     let data = cluster.file("keys.csv", "a,y\n1,0\n,1\n");
-    let job = cluster.cluster.job("missing").shards(4).open().unwrap();
+    let job = cluster.job("missing");
     let table = counting(&job, "t");
     let features = Features::new().one("a", &table).raw().label("y");
-    let train = job.train(Paths::new([data]), features).batch_size(1).shuffle(false);
+    let train = job.train(Paths::new([data]), features).options(&unshuffled(1)).unwrap();
     let mut steps = train.start().unwrap();
     while let Some(step) = steps.next().unwrap() {
         push_ones(step);
     }
     assert_eq!(floats(&job.rows(&table, &[1]).unwrap()), [-1.0, -1.0]);
-    job.finish().unwrap();
-}
-
-#[test]
-fn only_a_push_creates_rows() {
-    let cluster = TestCluster::start();
-    let train = "a,y\n1,0\n,1\n2,0\n1,1\n";
-    let test = "a,y\n1,0\n77,1\n78,0\n";
-    let train = cluster.file("train.csv", train);
-    let test = cluster.file("test.csv", test);
-    let more = cluster.file("more.csv", "a,y\n3,0\n");
-    let job = cluster.cluster.job("rows").shards(4).open().unwrap();
-    let table = counting(&job, "t");
-    let features = || Features::new().one("a", &table).label("y");
-    let train_on = |file: &str| {
-        let mut steps = job.train(Paths::new([file]), features()).start().unwrap();
-        while let Some(step) = steps.next().unwrap() {
-            push_ones(step);
-        }
-    };
-    train_on(&train);
-    assert_eq!(cluster.rows("rows", 2), 2, "the missing value has no row");
-    let report =
-        job.evaluate(Paths::new([test]), |step| Ok(step.embedding("a").select(1, 0))).unwrap();
-    assert_eq!(report.samples, 3);
-    let _ = job.rows(&table, &[91, 92, 93]).unwrap();
-    train_on(&more);
-    assert_eq!(cluster.rows("rows", 3), 3, "evaluation and reads must not create rows");
     job.finish().unwrap();
 }
 

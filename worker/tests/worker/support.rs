@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use downpour::{Cluster, Pooling, TableHandle};
+use downpour::{Cluster, Job, JobOptions, Pooling, TableHandle, TrainOptions};
 use downpour_client::Coordinators;
-use downpour_local::testing::{run, wait_for};
+use downpour_local::testing::run;
 use downpour_local::{LocalCluster, Options};
 use downpour_proto::v1;
 use serde_json::Value;
@@ -20,24 +20,15 @@ pub(crate) struct TestCluster {
 
 impl TestCluster {
     pub(crate) fn start() -> Self {
-        Self::start_with(2, &[])
-    }
-
-    /// Starts a cluster with `servers` servers and extra server arguments.
-    pub(crate) fn start_with(servers: usize, server_args: &[&str]) -> Self {
-        let server_args = server_args.iter().map(|&argument| argument.into()).collect();
-        Self::start_as(Options { servers, server_args, ..Options::default() })
+        Self::start_with_coordinator(&[])
     }
 
     /// Starts a cluster with extra coordinator arguments.
     pub(crate) fn start_with_coordinator(coordinator_args: &[&str]) -> Self {
         let coordinator_args = coordinator_args.iter().map(|&argument| argument.into()).collect();
-        Self::start_as(Options { coordinator_args, ..Options::default() })
-    }
-
-    fn start_as(options: Options) -> Self {
         let binaries = Path::new(env!("CARGO_BIN_EXE_downpour-worker")).parent().unwrap();
-        let options = Options { coordinators: 1, bin_dir: Some(binaries.to_owned()), ..options };
+        let bin_dir = Some(binaries.to_owned());
+        let options = Options { coordinators: 1, bin_dir, coordinator_args, ..Options::default() };
         let processes = LocalCluster::start(options)
             .expect("start a cluster (`cargo build --bins` makes the binaries it needs)");
         let cluster = Cluster::connect(&processes.coordinator_addresses()).unwrap();
@@ -51,15 +42,14 @@ impl TestCluster {
         path.display().to_string()
     }
 
-    /// Waits until the servers report at least `least` rows for the job, and returns the count. It
-    /// includes everything that happened before the last of these rows was created.
-    pub(crate) fn rows(&self, job: &str, least: u64) -> u64 {
-        wait_for(&format!("the job has {least} rows"), || {
-            let shards = self.psctl(&format!("shard list --job {job}"));
-            let shards = shards.as_array().into_iter().flatten();
-            let rows = shards.map(|shard| shard["rows"].as_u64().unwrap_or(0)).sum();
-            (rows >= least).then_some(rows)
-        })
+    /// Creates or joins a job with four shards.
+    pub(crate) fn job(&self, name: &str) -> Job {
+        self.job_with(name, JobOptions::default())
+    }
+
+    pub(crate) fn job_with(&self, name: &str, options: JobOptions) -> Job {
+        let options = JobOptions { shards: Some(4), ..options };
+        self.cluster.job(name).options(&options).unwrap().open().unwrap()
     }
 
     /// Runs psctl on this cluster. Returns its JSON output, or null if it has printed none.
@@ -77,14 +67,14 @@ impl TestCluster {
         wait(self.coordinators().cluster()).unwrap().jobs.into_iter().next().unwrap_or_default()
     }
 
-    /// Returns the number of completed tasks across all epochs.
-    pub(crate) fn tasks_done(&self) -> u64 {
-        self.status().task_queue.map_or(0, |task_queue| task_queue.tasks_done)
-    }
-
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
+}
+
+/// Returns the options of a loop that reads batches of this size in the order of the files.
+pub(crate) fn unshuffled(batch_size: usize) -> TrainOptions {
+    TrainOptions { batch_size, shuffle: false, ..TrainOptions::default() }
 }
 
 /// The schema of the data from [`clicks`].

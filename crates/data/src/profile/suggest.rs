@@ -117,7 +117,7 @@ impl Profile {
             })
             .partition(|(_, section)| section.unused.is_none());
         if !used.iter().any(|(_, section)| section.kind == "key") {
-            // DeepFM and Wide & Deep need embeddings.
+            // DeepFM needs embeddings.
             let keys = used.iter().filter_map(|&(column, _)| match column.shape? {
                 Shape::Single => Some((column, bucket(&column.values))),
                 Shape::Vector => Some((column, key(&column.values, weighted(&column.weights)))),

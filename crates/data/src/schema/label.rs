@@ -49,7 +49,7 @@ pub enum Objective {
 }
 
 impl Objective {
-    /// Returns the name used in schemas and by `--objective`.
+    /// Returns the name used in schemas.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

@@ -302,7 +302,7 @@ pub struct LabelSpec {
     /// Numbers above this threshold map to 1, and all others to 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threshold: Option<f64>,
-    /// The loss function. Default: the value of `--objective`, or else binary.
+    /// The loss function. Default: the worker's `model.objective`, or else binary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub objective: Option<Objective>,
     /// The factor of this label's loss in the total loss. Default: 1.

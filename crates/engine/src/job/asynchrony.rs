@@ -38,7 +38,7 @@ pub(crate) struct Asynchrony {
     recent_own: f64,
     /// The number of steps so far, up to [`RECENT_STEPS`].
     steps: u32,
-    /// See [`JobBuilder::staleness_correction`](super::JobBuilder::staleness_correction).
+    /// See `JobOptions::staleness_correction`.
     corrects: bool,
     has_corrected: bool,
     /// Whether the last push has found the staleness high.

@@ -20,9 +20,9 @@ use crate::{Error, Result};
 pub(super) const NEVER_EPOCHS: u64 = u64::MAX;
 
 impl Cluster {
-    /// Creates the directory in which a job without [checkpoints](crate::JobBuilder::checkpoints)
+    /// Creates the directory in which a job without checkpoints
     /// keeps its best model, and returns its URI. It is in `out`, or else in the user's state
-    /// directory. Call this before [`start_over`](crate::JobBuilder::start_over) deletes a job.
+    /// directory. Call this before `fresh` deletes a job.
     ///
     /// # Errors
     /// Fails if the cluster is on other machines or the directory cannot be created.

@@ -15,6 +15,7 @@ use super::{
     best, host_name, replacement, resume, temporary,
 };
 use crate::Result;
+use crate::options::JobOptions;
 
 /// Default number of shards.
 const SHARDS_DEFAULT: u32 = 64;
@@ -69,55 +70,29 @@ impl JobBuilder {
         }
     }
 
-    /// Sets the number of shards that every variable is split into. It cannot be changed later.
-    /// Default: 64.
-    pub fn shards(mut self, shards: u32) -> Self {
-        self.shards = Some(shards);
-        self
-    }
-
-    /// Sets the number of replicas per shard, including the primary. Default: 1.
-    pub fn replicas(mut self, replicas: u32) -> Self {
-        self.replicas = Some(replicas);
-        self
-    }
-
-    /// Sets the minimum number of in-sync replicas required to accept a push. Default: 1.
-    pub fn min_in_sync(mut self, min_in_sync: u32) -> Self {
-        self.min_in_sync = Some(min_in_sync);
-        self
-    }
-
-    /// Sets the seed for initializing embedding rows. Default: 0.
-    pub fn seed(mut self, seed: u64) -> Self {
-        self.seed = Some(seed);
-        self
-    }
-
-    /// Like [`JobBuilder::seed`], but only if the job is created. An existing job keeps its seed.
-    pub fn seed_if_new(mut self, seed: u64) -> Self {
-        self.seed_if_new = seed;
-        self
-    }
-
-    /// Sets the consistency mode, as [`Job::set_consistency`] does. Default: unchanged.
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = Some(consistency);
-        self
-    }
-
-    /// Sets whether this worker's training steps pull and push with fewer bits
-    /// (docs/guides/network.md). Default: true, unless the cluster is on this machine.
-    pub fn compression(mut self, compresses: bool) -> Self {
-        self.compression = Some(compresses);
-        self
-    }
-
-    /// Sets whether the rules for many workers apply to this worker's steps: the ramp, corrected
-    /// rates and averaged weights (docs/guides/tuning.md). Default: true.
-    pub fn staleness_correction(mut self, corrects: bool) -> Self {
-        self.staleness_correction = corrects;
-        self
+    /// Sets how this worker joins the job. Default: [`JobOptions::default`].
+    ///
+    /// # Errors
+    /// Fails as [`JobOptions::check`] does.
+    pub fn options(mut self, options: &JobOptions) -> Result<Self> {
+        self.session.deadline = options.timeout()?;
+        if let Some(index) = options.worker {
+            self.session.name = resume::session_name(index);
+        }
+        Ok(Self {
+            shards: options.shards,
+            replicas: options.replicas,
+            min_in_sync: options.min_in_sync,
+            seed: options.seed,
+            consistency: options.consistency()?,
+            compression: options.compression()?,
+            staleness_correction: options.staleness_correction,
+            checkpoints: options.checkpoints()?,
+            start_over: options.fresh,
+            warm_start: options.warm_start()?,
+            worker: options.worker.unwrap_or(0),
+            ..self
+        })
     }
 
     /// Makes [`JobBuilder::open`] fail if the job does not exist, instead of creating it.
@@ -132,12 +107,6 @@ impl JobBuilder {
         self
     }
 
-    /// Sets the timeout for a pull or for the acknowledgment of a push. Default: 60 seconds.
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.session.deadline = deadline;
-        self
-    }
-
     /// Sets the transport for pulls and pushes. Default: frames over plain TCP.
     pub fn transport(mut self, transport: Transport) -> Self {
         self.session.transport = transport;
@@ -148,34 +117,6 @@ impl JobBuilder {
     pub fn evaluator(mut self) -> Self {
         self.session.kind = SessionKind::Evaluator;
         self
-    }
-
-    /// Enables checkpoints. Default: none.
-    ///
-    /// They are taken periodically while a loop with
-    /// [dynamic sharding](crate::TrainBuilder::dynamic_sharding) runs. If the cluster does not have
-    /// the job or has lost all its shards, [`JobBuilder::open`] restores it from the latest
-    /// complete checkpoint.
-    pub fn checkpoints(mut self, checkpoints: Checkpoints) -> Self {
-        self.checkpoints = Some(checkpoints);
-        self
-    }
-
-    /// Deletes any existing job of this name and starts from scratch. Checkpoints are kept but not
-    /// loaded.
-    ///
-    /// With several workers, the chief (worker 0) resets the job once the previous workers have
-    /// exited, and the others then join it.
-    pub fn start_over(mut self) -> Self {
-        self.start_over = true;
-        self
-    }
-
-    /// Sets the index of this worker and names it `worker-<index>`. Worker 0 is the chief.
-    /// Default: 0.
-    pub fn worker(mut self, index: usize) -> Self {
-        self.worker = index;
-        self.worker_name(resume::session_name(index))
     }
 
     /// Creates or joins the job.

@@ -93,7 +93,7 @@ impl Job {
     /// weights with shape `[keys.len(), table.dim()]`. Rows that were never written are not listed.
     ///
     /// # Errors
-    /// Fails if a shard does not respond within the job's [deadline](crate::JobBuilder::deadline).
+    /// Fails if a shard does not respond within the job's `timeout`.
     pub fn scan_rows(
         &self,
         table: &TableHandle,

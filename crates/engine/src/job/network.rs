@@ -10,7 +10,7 @@ use super::Job;
 /// What lies between a worker and its servers.
 pub(super) struct Network {
     is_remote: OnceLock<bool>,
-    /// See [`JobBuilder::compression`](super::JobBuilder::compression).
+    /// See `JobOptions::compression`.
     compression: Option<bool>,
     notice: Once,
 }
@@ -36,7 +36,7 @@ impl Job {
     }
 
     /// Returns true if this worker's training steps get rounded weights, unless they are
-    /// synchronous. See [`JobBuilder::compression`](super::JobBuilder::compression).
+    /// synchronous. See `JobOptions::compression`.
     pub(crate) fn compresses(&self) -> bool {
         self.inner.network.compression.unwrap_or_else(|| self.is_remote())
     }

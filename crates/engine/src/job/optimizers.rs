@@ -305,7 +305,7 @@ impl Job {
     }
 
     /// Makes the learning rate schedule of the matching variables start again, for all workers.
-    /// See also [`TrainBuilder::restart_schedule`](crate::TrainBuilder::restart_schedule).
+    /// See also [`restart_schedule`](crate::options::TrainOptions::restart_schedule).
     ///
     /// # Errors
     /// Fails if no variable matches or the coordinators are unreachable.

@@ -26,7 +26,7 @@ use positions::Positions;
 /// Time that a worker without a source waits for one with a source to start the copy.
 const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where a new job's variables start from. See [`JobBuilder::warm_start`].
+/// Where a new job's variables start from. See [`JobOptions`](crate::options::JobOptions).
 #[derive(Clone, Debug, Default)]
 pub struct WarmStart {
     /// A job, checkpoint or export, as for [`Cluster::saved_model`](crate::Cluster::saved_model).
@@ -43,11 +43,6 @@ pub struct WarmStart {
 }
 
 impl WarmStart {
-    /// Takes every matching variable of `source`.
-    pub fn new(source: impl Into<String>) -> Self {
-        Self { source: source.into(), ..Self::default() }
-    }
-
     /// Marks a new job as waiting for this warm start, before it has any variables.
     pub(super) fn announce(&self, job: &Job, source: Option<SavedModel>) -> Result<()> {
         let pinned = source.as_ref().and_then(SavedModel::pinned);
@@ -92,14 +87,12 @@ impl WarmStart {
 }
 
 impl JobBuilder {
-    /// Starts a new job from the variables of another model, with their optimizer state if the
-    /// source has it and the optimizer is the same. The job also takes the source's seed.
-    ///
-    /// The variables are copied once per job, by [`Job::finish_warm_start`]. A job that has
-    /// finished this warm start is joined without reading the source. For a job that has other
-    /// weights, [`JobBuilder::open`] fails unless [`JobBuilder::start_over`] is set.
-    pub fn warm_start(mut self, warm_start: WarmStart) -> Self {
-        self.warm_start = Some(warm_start);
+    /// Declares the model and the variables that this worker will define, so that a warm start is
+    /// checked before the job is created. Call it after [`JobBuilder::options`].
+    pub fn expect(mut self, model: ModelSpec, shapes: BTreeMap<String, VariableShape>) -> Self {
+        if let Some(warm_start) = &mut self.warm_start {
+            warm_start.expected = Some((model, shapes));
+        }
         self
     }
 
@@ -164,7 +157,7 @@ impl JobBuilder {
 }
 
 impl Job {
-    /// Copies the variables of the [warm start](JobBuilder::warm_start) together with the other
+    /// Copies the variables of the warm start together with the other
     /// workers. Returns at once if the job has no unfinished warm start.
     ///
     /// Call it after defining all variables and storing the model. Training loops call it when they

@@ -1,19 +1,20 @@
 //! Connects the checks of the data and of the loss to a loop.
 
-use downpour_data::{CheckOptions, LargeValues};
+use downpour_data::{LabelUse, LargeValues};
 
 use super::{Steps, TrainBuilder};
 use crate::{Error, Result};
 
 impl TrainBuilder {
-    /// Sets how the data and the loss are checked. Default: [`CheckOptions::TRAINING`].
+    /// Sets how the loss uses the labels, which decides how strictly they are checked. Default:
+    /// that of [`CheckOptions::TRAINING`](crate::CheckOptions::TRAINING).
     ///
     /// A loop [checks](crate::Source::check) its data before the first step, and keeps counting
     /// what a sample cannot decide. It fails once it has seen all rows of data from which nothing
     /// can be learned. Other problems, and a loss far above that of a constant prediction, are
     /// logged once and added to [`Job::warnings`](crate::Job::warnings).
-    pub fn checks(mut self, options: CheckOptions) -> Self {
-        self.checks = options;
+    pub fn label_use(mut self, labels: LabelUse) -> Self {
+        self.checks.labels = labels;
         self
     }
 }

@@ -61,11 +61,9 @@ pub struct Evaluation {
 impl Job {
     /// Returns a builder for an evaluation of `source` with the given features.
     pub fn evaluation(&self, source: impl Source, features: Features) -> EvaluateBuilder {
-        let steps = self
-            .train(source, features)
-            .checks(CheckOptions::EVALUATION)
-            .batch_size(4096)
-            .shuffle(false);
+        let mut steps = self.loop_over(source, features);
+        steps.checks = CheckOptions::EVALUATION;
+        steps.read_options = ReadOptions { batch_size: 4096, shuffle: false, ..steps.read_options };
         EvaluateBuilder { steps, objective: None, is_sampled: false, sharing: None }
     }
 }
@@ -90,14 +88,16 @@ impl EvaluateBuilder {
     }
 
     /// Sets the batch size, in samples. Default: 4096.
-    pub fn batch_size(self, samples: usize) -> Self {
-        Self { steps: self.steps.batch_size(samples), ..self }
+    pub fn batch_size(mut self, samples: usize) -> Self {
+        self.steps.read_options.batch_size = samples;
+        self
     }
 
     /// Sets how the data is checked. Default: [`CheckOptions::EVALUATION`], with which files may
-    /// lack the column of sample weights. See [`TrainBuilder::checks`].
-    pub fn checks(self, options: CheckOptions) -> Self {
-        Self { steps: self.steps.checks(options), ..self }
+    /// lack the column of sample weights. See [`TrainBuilder::label_use`].
+    pub fn checks(mut self, options: CheckOptions) -> Self {
+        self.steps.checks = options;
+        self
     }
 
     /// Waits until earlier pushes are applied, then starts reading and pulling.

@@ -31,7 +31,6 @@ impl TrainBuilder {
     /// Adapts the options to a stream, and refuses those that need data with an end.
     pub(super) fn prepare_stream(&mut self) -> Result<Option<FirstSave>> {
         let Some(stream) = self.stream() else { return Ok(None) };
-        self.dynamic_sharding = true;
         self.job.optimizers().require_schedules_in_steps("a stream")?;
         let problem = if self.read_options.epochs != 1 {
             "each record of a stream is trained once; leave the number of epochs at 1"
@@ -118,14 +117,14 @@ impl TrainBuilder {
         Ok(true)
     }
 
-    /// Joins the job's task queue, if the loop shares its data.
+    /// Joins the job's task queue.
     pub(super) fn join(
         &self,
         validation: Option<ValidationPlan>,
         first_save: Option<FirstSave>,
-    ) -> Result<Option<(Arc<Tasks>, StartPosition)>> {
-        let (Ok((layout, dataset)), true) = (&self.opened, self.dynamic_sharding) else {
-            return Ok(None);
+    ) -> Result<(Arc<Tasks>, StartPosition)> {
+        let Ok((layout, dataset)) = &self.opened else {
+            return Err(Error::usage("a loop cannot join its job before its data is open"));
         };
         let cluster = self.job.cluster();
         let optimizers = self.job.optimizers();
@@ -150,12 +149,12 @@ impl TrainBuilder {
                 optimizers.check_join(view, status, plan, self.restart_schedule)
             },
         );
-        cluster.block_on(joined)?.map(Some)
+        cluster.block_on(joined)?
     }
 
-    /// Identifies the data and its order. With [dynamic sharding](TrainBuilder::dynamic_sharding),
-    /// a loop continues the job's epochs if it has the ID of the previous loop, and otherwise
-    /// starts at epoch 0. The ID is empty if the data cannot be opened.
+    /// Identifies the data and its order. A loop continues the job's epochs if it has the ID of the
+    /// previous loop, and otherwise starts at epoch 0. The ID is empty if the data cannot be
+    /// opened.
     pub(super) fn plan_id(&self) -> Result<String> {
         let Ok((layout, dataset)) = &self.opened else { return Ok(String::new()) };
         if let Some(stream) = self.stream() {

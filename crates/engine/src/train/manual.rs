@@ -53,7 +53,7 @@ impl Job {
         self.apply_optimizers()?;
         self.schedule_checkpoints()?;
         self.optimizers().set_plateau_scale(1.0);
-        let TrainProgress { clock, samples, .. } = self.progress();
+        let TrainProgress { clock, samples } = self.progress();
         self.tracker().start_loop(self, clock, serde_json::Value::Null);
         let every = super::TrainBuilder::LOG_EVERY_DEFAULT;
         Ok((MetricsLogger::new((None, false), every, self, (clock, samples), None)?, clock))
@@ -170,7 +170,7 @@ impl ManualLoop {
         }
         self.clock += 1;
         let samples = self.context.metrics.lock().total_samples();
-        self.job.set_progress(TrainProgress { clock: self.clock, samples, out: None });
+        self.job.set_progress(TrainProgress { clock: self.clock, samples });
         self.context.metrics.lock().write_due(&self.context.session, false)?;
         self.run(async |this| {
             let waiting = span.child("wait");

@@ -170,11 +170,6 @@ pub struct Staleness {
     pub clocks_max: u64,
 }
 
-impl Staleness {
-    /// The number of [`steps`](Self::steps) above which uncorrected staleness often costs quality.
-    pub const HIGH_STEPS: f64 = Asynchrony::HIGH_STEPS;
-}
-
 /// Running staleness statistics.
 #[derive(Clone, Copy, Debug, Default)]
 struct StalenessMeans {

@@ -86,8 +86,8 @@ impl Passes {
         Ok(skips)
     }
 
-    /// Starts a loop with dynamic sharding that trains `epochs` more epochs. Returns `None` if the
-    /// job has moved on from its data.
+    /// Starts a loop that adds its epochs to those before it. Returns `None` if the job has moved
+    /// on from its data.
     ///
     /// `first_epoch` replaces the number of epochs that earlier loops have trained on this data.
     /// A job that has done fewer goes on from where it is.
@@ -96,12 +96,10 @@ impl Passes {
     /// Fails as [`TrainBuilder::start`] does, or if a loop that keeps the best model is repeated.
     pub fn start(
         &mut self,
-        builder: TrainBuilder,
+        mut builder: TrainBuilder,
         first_epoch: Option<u64>,
-        epochs: u64,
     ) -> Result<Option<Steps>> {
-        // This selects the versions of the tables, which are part of the plan.
-        let mut builder = builder.dynamic_sharding();
+        let epochs = builder.read_options.epochs;
         let keeps_best = builder.options.validation.as_ref().is_some_and(Validation::keeps_best);
         // A loop that fails to start must not count, because the other workers may not run it.
         let mut next = self.next(builder.plan_id()?, first_epoch);
@@ -114,12 +112,13 @@ impl Passes {
         next.add_epochs(epochs, keeps_best)?;
         let started = if builder.stream().is_some() {
             // Each loop on a stream goes on where the last one ended.
-            builder.epochs(epochs).start().map(Some)
+            builder.start().map(Some)
         } else if next.is_left_by(&status) {
             // The coordinators would refuse too, but only after the data has been checked.
             Ok(None)
         } else {
-            builder.epochs(next.epochs).start().map(Some)
+            builder.read_options.epochs = next.epochs;
+            builder.start().map(Some)
         };
         let steps = match started {
             Err(Error::Cluster(ClientError::Rejected {

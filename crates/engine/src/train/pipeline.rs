@@ -7,7 +7,7 @@
 //! step sees all of this worker's earlier pushes.
 //!
 //! A training loop chooses its depth unless it is given one (`overlap`), and applies the pushes
-//! that a pull missed to its values (`replay`). Evaluations and in-order mode do neither.
+//! that a pull missed to its values (`replay`). Evaluations do neither.
 //!
 //! At depth 1, a worker that shares a remote cluster with others still pulls while its last push
 //! is on its way. That uses both directions of its link, and adds one step to the staleness.
@@ -28,7 +28,7 @@
 //! acknowledged. A step without a push passes its slot on, because its gradients may accumulate.
 //!
 //! A checkpoint barrier contains only complete steps: no new step starts, and the session reaches
-//! the barrier once none is open. With dynamic sharding it contains only complete tasks, which
+//! the barrier once none is open. With a task queue it contains only complete tasks, which
 //! `job::tasks` ensures.
 
 mod scheduler;
@@ -166,14 +166,13 @@ pub(crate) struct TrainPipeline {
     /// Whether a pull may overtake the last push at depth 1, if the job has other workers.
     pub(crate) is_duplex: bool,
     pub(crate) compresses: bool,
-    pub(crate) in_order: bool,
     pub(crate) prepared: mpsc::Receiver<Result<ReaderEvent>>,
     /// Delivers loaded batches to the caller. `None` once there are no more.
     pub(crate) ready: Option<mpsc::Sender<LoadedBatch>>,
     pub(crate) commands: mpsc::Receiver<Command>,
     /// Dense caches that the caller has finished with, for reuse.
     pub(crate) caches: mpsc::UnboundedReceiver<DenseCache>,
-    /// The clock of the next step. Without dynamic sharding, it jumps ahead if the first pull shows
+    /// The clock of the next step. Without a task queue, it jumps ahead if the first pull shows
     /// that the job is further along.
     pub(crate) clock: u64,
     /// Records every completed step.
@@ -259,7 +258,7 @@ impl TrainPipeline {
     /// Drives the [`Scheduler`]: performs the I/O that it plans and reports each result to it.
     async fn drive(mut self, clocks: &mut Clock) -> Result<Vec<PushStats>> {
         let step_barriers = !self.dense_once && !self.progress.is_shared();
-        let mut scheduler = Scheduler::new(self.in_order, step_barriers, self.clock);
+        let mut scheduler = Scheduler::new(step_barriers, self.clock);
         let mut ramp = self.takes_slots.then(|| Ramp::new(&self.session, 1));
         let replays = self.own_pushes.is_some();
         let mut keys_in_flight = self.keys_in_flight.take();

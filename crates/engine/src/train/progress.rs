@@ -38,7 +38,7 @@ pub(crate) struct Progress {
     /// Durations of the most recent steps, in microseconds.
     steps_us: VecDeque<u64>,
     position_tx: watch::Sender<Position>,
-    /// The job's tasks, if dynamic sharding is enabled.
+    /// The job's tasks, if the loop reads training data.
     tasks: Option<Arc<Tasks>>,
 }
 

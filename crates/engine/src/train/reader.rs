@@ -46,8 +46,6 @@ pub(crate) enum ReaderEvent {
 pub(crate) enum Assignment {
     /// The dataset's splits at these positions, for an evaluation.
     Splits(Range<usize>),
-    /// The whole dataset.
-    All(Box<KnownInputs>),
     /// The dataset's tasks that the job assigns to this worker.
     Shared(Arc<Tasks>, KnownMarks, Box<KnownInputs>),
     /// The stream's tasks that the job assigns to this worker.
@@ -73,7 +71,6 @@ pub(crate) fn start(
         downpour_platform::platform().lower_thread_priority(NICE);
         let ended = catch_panic(|| match assignment {
             Assignment::Splits(range) => reader.read_splits(&range, None),
-            Assignment::All(mut known) => reader.read_splits(&(0..usize::MAX), Some(&mut known)),
             Assignment::Shared(tasks, marks, mut known) => {
                 reader.read_shared(&tasks, marks, &mut known)
             }

@@ -70,15 +70,14 @@ impl Validation {
 impl TrainBuilder {
     /// Validates the model during training. Default: never.
     ///
-    /// Requires [dynamic sharding](TrainBuilder::dynamic_sharding) and a loop that calls
-    /// [`Steps::next_event`]. The scores, the learning rate reduction and the decision to stop
-    /// belong to the job: they apply to all workers, are stored in checkpoints, and are reset when
-    /// the job starts on other data. Each result is appended to `evaluations.jsonl` in
-    /// [`TrainBuilder::out`].
+    /// The caller must use [`Steps::next_event`]. The scores, the learning rate reduction and the
+    /// decision to stop belong to the job: they apply to all workers, are stored in checkpoints,
+    /// and are reset when the job starts on other data. Each result is appended to
+    /// `evaluations.jsonl` in the [`log_dir`](crate::options::TrainOptions::log_dir).
     ///
-    /// The best model is saved in the job's [checkpoint location](crate::JobBuilder::checkpoints).
-    /// If there is none and the cluster is on this machine, it is saved in `best-model` under
-    /// [`TrainBuilder::out`], or else under `~/.local/state/downpour`.
+    /// The best model is saved in the job's checkpoint location. If there is none and the cluster
+    /// is on this machine, it is saved in `best-model` under `log_dir`, or else under
+    /// `~/.local/state/downpour`.
     pub fn validation(mut self, validation: Validation) -> Self {
         self.options.validation = Some(validation);
         self
@@ -88,9 +87,6 @@ impl TrainBuilder {
     pub(super) fn validation_plan(&self) -> Result<Option<ValidationPlan>> {
         let Some(validation) = &self.options.validation else { return Ok(None) };
         validation.check()?;
-        if !self.dynamic_sharding {
-            return Err(Error::usage("validation requires a loop with `dynamic_sharding`"));
-        }
         let is_pretrained = self.job.progress().clock > 0 || self.job.is_warm_started()?;
         Ok(Some(ValidationPlan {
             every: validation.every,

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use downpour_engine::options::JobOptions;
 use downpour_engine::{CancellationToken, Cluster, Job, OnNonFinite, Sgd};
 
-use crate::support::{TestResult, start_cluster};
+use crate::support::{TestResult, start_cluster, with_shards};
 
 const WORKERS: usize = 3;
 /// The index of the slow worker.
@@ -68,12 +69,14 @@ fn workers_stay_within_the_bounds_of_each_mode() -> TestResult {
     let cluster = Cluster::connect(&processes.coordinator_addresses(), CancellationToken::new())?;
     let modes = [("async", STEPS), ("ssp(1)", 1), ("sync", 0), ("sync(1)", STEPS), ("hybrid", 0)];
     for (number, (mode, lead)) in modes.into_iter().enumerate() {
-        let open =
-            |index| cluster.job(&format!("job-{number}")).shards(4).replicas(2).worker(index);
-        let mut jobs = vec![open(0).open()?];
+        let open = |index| {
+            let options = JobOptions { replicas: Some(2), worker: Some(index), ..with_shards(4) };
+            cluster.job(&format!("job-{number}")).options(&options)?.open()
+        };
+        let mut jobs = vec![open(0)?];
         jobs[0].set_consistency(&mode.parse()?)?;
         for index in 1..WORKERS {
-            jobs.push(open(index).open()?);
+            jobs.push(open(index)?);
         }
         let race = &Race { lead, start: Barrier::new(WORKERS), pushes: Default::default() };
         let applied: Vec<bool> = thread::scope(|scope| {

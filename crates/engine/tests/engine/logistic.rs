@@ -5,12 +5,13 @@ mod traces;
 use std::collections::BTreeMap;
 
 use downpour_engine::batch::{Spacing, TableGradient};
+use downpour_engine::options::TrainOptions;
 use downpour_engine::{
     CancellationToken, Cluster, Error, Event, Every, Features, OptimizerSpec, Paths, Plateau, Sgd,
     Step, Table, Validation,
 };
 
-use crate::support::{TestResult, start_cluster};
+use crate::support::{TestResult, start_cluster, unshuffled, with_shards};
 
 fn logits(step: &Step, bias: f32) -> Vec<f32> {
     let mut weights = vec![0.0; step.batch().rows()];
@@ -28,19 +29,19 @@ fn logistic_model_trains_evaluates_and_stops() -> TestResult {
 
     let stop = CancellationToken::new();
     let cluster = Cluster::connect(&processes.coordinator_addresses(), stop.clone())?;
-    let job = cluster.job("logistic").shards(4).open()?;
+    let job = cluster.job("logistic").options(&with_shards(4))?.open()?;
     let users = job.table("user", Table::dim(1).optimizer(Sgd::lr(1.0)))?;
     let bias = job.dense(&[("bias".into(), vec![1])], &[&[0.0]], Sgd::lr(0.01))?[0].0;
     let bias_of = |step: &Step| Some(step.weights.as_ref()?.values(bias)?[0]);
     let features = || Features::new().one("user", &users).label("click");
 
-    let mut steps = job
-        .train(data(), features())
-        .batch_size(20)
-        .epochs(2)
-        .pipeline_depth(2)
-        .dynamic_sharding()
-        .start()?;
+    let options = TrainOptions {
+        batch_size: 20,
+        epochs: 2,
+        pipeline_depth: Some(2),
+        ..TrainOptions::default()
+    };
+    let mut steps = job.train(data(), features()).options(&options)?.start()?;
     while let Some(mut step) = steps.next()? {
         let logits = logits(&step, bias_of(&step).unwrap());
         let error = |(logit, label): (&f32, &f32)| 1.0 / (1.0 + (-logit).exp()) - label;
@@ -77,13 +78,13 @@ fn scales_and_optimizer_changes_apply_from_the_next_push() -> TestResult {
     let file = tempfile::NamedTempFile::with_suffix(".csv")?;
     std::fs::write(&file, format!("user,click\n{}", "1,0\n".repeat(6)))?;
     let cluster = Cluster::connect(&processes.coordinator_addresses(), CancellationToken::new())?;
-    let job = cluster.job("rates").shards(2).open()?;
+    let job = cluster.job("rates").options(&with_shards(2))?.open()?;
     let features = Features::new().one("user", &job.table("user", Table::dim(1))?).label("click");
     let sum = job.dense(&[("sum".into(), vec![1])], &[&[0.0]], Sgd::lr(1.0))?[0].0;
     assert!(job.set_lr_scale("sum", -1.0).is_err() && job.set_lr_scale("other", 1.0).is_err());
 
     let data = Paths::new([file.path().display().to_string()]);
-    let mut steps = job.train(data, features).batch_size(1).start()?;
+    let mut steps = job.train(data, features).options(&unshuffled(1))?.start()?;
     let mut sums = Vec::new();
     while let Some(step) = steps.next()? {
         sums.push(step.weights.as_ref().and_then(|weights| weights.values(sum)).unwrap()[0]);
@@ -109,7 +110,7 @@ fn custom_metric_lowers_the_rate_and_restores_the_best() -> TestResult {
     let file = dir.path().join("train.csv");
     std::fs::write(&file, "user,click\n1,1\n")?;
     let cluster = Cluster::connect(&processes.coordinator_addresses(), CancellationToken::new())?;
-    let job = cluster.job("custom").shards(2).open()?;
+    let job = cluster.job("custom").options(&with_shards(2))?.open()?;
     let users = job.table("user", Table::dim(1))?;
     let shapes = [("sum".into(), vec![1])];
     let sum = job.dense(&shapes, &[&[0.0]], Sgd::lr(1.0))?[0].0;
@@ -123,8 +124,10 @@ fn custom_metric_lowers_the_rate_and_restores_the_best() -> TestResult {
         ..Validation::every(Every::Epochs(1))
     };
     let features = Features::new().one("user", &users).label("click");
-    let builder = job.train(Paths::new([file.display().to_string()]), features).out(dir.path());
-    let mut steps = builder.epochs(9).dynamic_sharding().validation(validation).start()?;
+    let builder = job.train(Paths::new([file.display().to_string()]), features);
+    let options =
+        TrainOptions { epochs: 9, log_dir: Some(dir.path().into()), ..TrainOptions::default() };
+    let mut steps = builder.options(&options)?.validation(validation).start()?;
     let gains = [1.0, 2.0, f64::NAN, 0.0, 0.0];
     let mut validated = Vec::new();
     while let Some(event) = steps.next_event()? {

@@ -1,7 +1,12 @@
 //! Tests of the engine on real clusters, without LibTorch.
 
+mod clocks;
 mod consistency;
+mod elastic;
 mod logistic;
+mod loops;
+mod overlap;
 mod resume;
+mod size;
 mod support;
 mod warm_start;

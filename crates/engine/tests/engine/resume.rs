@@ -3,16 +3,15 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use downpour_engine::batch::TableGradient;
+use downpour_engine::options::{JobOptions, TrainOptions};
 use downpour_engine::{
-    CancellationToken, Checkpoints, Cluster, Error, Every, Features, Init, Job, Paths, Sgd, Steps,
-    Table, TableHandle,
+    CancellationToken, Cluster, Error, Features, Init, Job, Paths, Sgd, Steps, Table, TableHandle,
 };
 use downpour_local::{LocalCluster, Process};
 
-use crate::support::{TestResult, start_cluster};
+use crate::support::{TestResult, start_cluster, unshuffled, with_shards};
 
 const JOB: &str = "counts";
 /// Each file is one task.
@@ -41,15 +40,16 @@ impl Workspace {
 
     /// Opens the job, which restores it if necessary.
     fn open(&self, processes: &LocalCluster) -> TestResult<Counter> {
-        let checkpoints = Checkpoints {
-            to: format!("file://{}", self.path("checkpoints").display()),
+        let options = JobOptions {
+            checkpoints: Some(format!("file://{}", self.path("checkpoints").display())),
             // Only the test takes checkpoints.
-            every: Every::Time(Duration::from_secs(3600)),
-            keep: 0,
+            checkpoint_every: "1h".into(),
+            keep_checkpoints: 0,
+            ..with_shards(2)
         };
         let cluster =
             Cluster::connect(&processes.coordinator_addresses(), CancellationToken::new())?;
-        let job = cluster.job(JOB).shards(2).checkpoints(checkpoints).open()?;
+        let job = cluster.job(JOB).options(&options)?.open()?;
         let table = Table::dim(1).init(Init::Constant(0.0)).optimizer(Sgd::lr(1.0));
         let table = job.table("row", table)?;
         Ok(Counter { job, table, data: Paths::new([self.path("train").display().to_string()]) })
@@ -79,8 +79,8 @@ impl Counter {
     }
 
     fn start(&self, epochs: u64) -> TestResult<Steps> {
-        let builder = self.job.train(self.data.clone(), self.features()).batch_size(1);
-        Ok(builder.epochs(epochs).shuffle(false).dynamic_sharding().start()?)
+        let builder = self.job.train(self.data.clone(), self.features());
+        Ok(builder.options(&TrainOptions { epochs, ..unshuffled(1) })?.start()?)
     }
 
     /// Trains until the job has done `epochs` epochs, and returns the name of a checkpoint of that.
@@ -176,8 +176,10 @@ fn clean_stops_and_restores_repeat_no_row() -> TestResult {
         let counter = workspace.open(&processes)?;
         for (batch_size, limit) in loops {
             let builder = counter.job.train(counter.data.clone(), counter.features());
-            let builder = builder.batch_size(batch_size).pipeline_depth(2).epochs(2);
-            train(&mut builder.dynamic_sharding().start()?, limit)?;
+            let pipeline_depth = Some(2);
+            let options =
+                TrainOptions { batch_size, pipeline_depth, epochs: 2, ..TrainOptions::default() };
+            train(&mut builder.options(&options)?.start()?, limit)?;
             if limit == usize::MAX {
                 assert_eq!(counter.counts()?, [2.0; ROWS]);
             }

@@ -3,19 +3,21 @@
 #[path = "../../../checkpoint/tests/checkpoint/support/bucket.rs"]
 mod bucket;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::store::{Access, Store};
+use downpour_engine::options::JobOptions;
 use downpour_engine::{
-    CancellationToken, Cluster, ImportOptions, Job, OnNonFinite, Result, Sgd, Table, WarmStart,
+    CancellationToken, Cluster, ImportOptions, Job, OnNonFinite, Result, Sgd, Table,
 };
 use downpour_local::LocalCluster;
 use downpour_predict::RowType;
 use downpour_predict::export::Options;
 use downpour_predict::testing::{ROWS, TinyJob};
 
-use crate::support::start_cluster;
+use crate::support::{start_cluster, with_shards};
 
 /// Returns the directory of the Python packages that [`bucket`] needs.
 fn python() -> Option<String> {
@@ -41,9 +43,13 @@ fn export(to: &Path, rows: RowType) {
 
 /// Opens a job that starts from `source`. Each worker has its own, and the chief replaces it.
 fn open(cluster: &Cluster, source: &Path, worker: usize) -> Result<Job> {
-    let warm_start = WarmStart::new(source.to_str().unwrap());
-    let builder = cluster.job(&format!("warm-{worker}")).shards(2).worker(worker);
-    if worker == 0 { builder.start_over() } else { builder }.warm_start(warm_start).open()
+    let options = JobOptions {
+        worker: Some(worker),
+        fresh: worker == 0,
+        warm_start: Some(source.display().to_string()),
+        ..with_shards(2)
+    };
+    cluster.job(&format!("warm-{worker}")).options(&options)?.open()
 }
 
 /// Finishes the warm start, and compares the job's weights with those of the tiny job.
@@ -151,4 +157,40 @@ fn unfinished_warm_start_or_import_is_not_a_model() {
     import.run(|_| ()).unwrap();
     job.require_whole_model().unwrap();
     export_job(&job).unwrap();
+}
+
+#[test]
+#[ignore = "slow"]
+fn interrupted_warm_start_is_redone_while_others_wait() {
+    let (_processes, cluster) = connect();
+    let keys: Vec<u64> = (0..40_000).collect();
+    let values: Vec<f32> = (0..keys.len() * 8).map(|n| n as f32).collect();
+    let old = cluster.job("old").options(&with_shards(1)).unwrap().open().unwrap();
+    let table = old.table("t", Table::dim(8)).unwrap();
+    assert!(old.assign_rows(&table, &[1], &[f32::NAN; 8]).is_err());
+    old.assign_rows(&table, &keys, &values).unwrap();
+
+    // The first worker claims the copy and fails, because it lacks the table.
+    let options = JobOptions { warm_start: Some("job:old".into()), ..with_shards(3) };
+    let open = || cluster.job("new").options(&options).unwrap().open().unwrap();
+    let first = open();
+    assert!(first.finish_warm_start().is_err());
+    std::thread::scope(|scope| {
+        let join = || {
+            let job = open();
+            let table = job.table("t", Table::dim(8)).unwrap();
+            job.finish_warm_start().unwrap();
+            let mut rows = BTreeMap::new();
+            job.scan_rows(&table, |keys, values| {
+                rows.extend(keys.iter().copied().zip(values.chunks(8).map(<[f32]>::to_vec)));
+            })
+            .unwrap();
+            assert!(
+                rows.keys().eq(&keys) && rows.into_values().flatten().eq(values.iter().copied())
+            );
+        };
+        scope.spawn(join);
+        scope.spawn(join);
+        first.finish().unwrap();
+    });
 }

@@ -47,8 +47,8 @@ impl<'a> Towers<'a> {
         let Some(outputs) = vector_outputs(model) else {
             let problem = "it is not a retrieval model, because it lacks the vectors `user` and \
                     `item`. To rank with it, write one row per user and candidate item, and score \
-                    them with `psctl predict`. To search all items, train `mf-bpr` or a two-tower \
-                    model (docs/guides/predict.md)";
+                    them with `psctl predict`. To search all items, train a two-tower model \
+                    (docs/guides/predict.md)";
             return Err(Error::model(format!("model {:?}", model.job()), problem));
         };
         require_separable(model)?;

@@ -98,7 +98,7 @@ pub(super) async fn find(
     let found = match name {
         Some("best") => match catalog.latest(job).await.map(|latest| latest.manifest.best()) {
             Ok(Some(best)) => catalog.manifest(job, &best).await.map(named),
-            Ok(None) => bail!("job {job:?} has no best checkpoint; train it with --keep-best"),
+            Ok(None) => bail!("job {job:?} has no best checkpoint; validate it with `keep_best`"),
             Err(error) => Err(error),
         },
         Some(name) => catalog.manifest(job, &parse_name(name)?).await.map(named),

@@ -26,7 +26,7 @@ Examples:
   psctl recommend --model models/mf --data ratings.parquet -k 10 --to top.parquet
   psctl recommend --model models/towers --users users/ --items catalog.parquet --exclude orders/ --to top.parquet
 
-The model must be a retrieval model: mf-bpr, or a Python model that returns the vectors `user` and `item`. The \
+The model must be a retrieval model: a Python model that returns the vectors `user` and `item`. The \
 search is exact. The output has the user's ID, the item's ID, `rank` (from 1) and `score`, for each distinct user in \
 the order of the input. Of items with equal scores, the earlier one ranks first. If a user or an item has several \
 rows, the last one counts. If the model has an item set, a user without any usable input gets the popular items, \

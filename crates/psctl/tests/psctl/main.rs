@@ -3,5 +3,6 @@
 mod bench;
 mod checkpoint;
 mod commands;
+mod inspect;
 mod local;
 mod scale;

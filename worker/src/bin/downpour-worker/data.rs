@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use downpour::models::Kind;
 use downpour::{CheckOptions, DataCheck, Job, LabelUse, Paths, Result, Schema, Source as _};
 use downpour_data::Spec;
 
-use crate::options::Options;
+use crate::config::Config;
 
 /// The inputs of a command. Each is listed once, so the whole run reads the same files and the same
 /// version of a table.
@@ -21,13 +20,13 @@ pub(crate) struct Data {
 
 impl Data {
     /// Returns the inputs of `train`. Those with the same paths share their listing.
-    pub(crate) fn for_training(options: &Options) -> anyhow::Result<Self> {
-        let given = [&options.train, &options.eval_data, &options.test];
+    pub(crate) fn for_training(config: &Config) -> anyhow::Result<Self> {
+        let given = [&config.data.train, &config.data.validation, &config.data.test];
         let paths = given.map(|paths| paths.as_ref().map(Paths::new));
         let [train, validation, test] = given.map(|wanted| {
             given.iter().position(|other| *other == wanted).and_then(|first| paths[first].clone())
         });
-        let train = options.stream_paths()?.or(train);
+        let train = config.stream_paths()?.or(train);
         Ok(Self { train, validation, test, only_scores: false })
     }
 
@@ -56,24 +55,19 @@ impl Data {
     }
 
     /// Checks every input. A repeated call reads nothing.
-    pub(crate) fn check(
-        &self,
-        kind: Kind,
-        schema: &Schema,
-        options: &Options,
-    ) -> Result<Vec<Arc<DataCheck>>> {
+    pub(crate) fn check(&self, schema: &Schema, config: &Config) -> Result<Vec<Arc<DataCheck>>> {
         let schema = &self.schema_to_read(schema)?;
-        let train = self.train.iter().map(|paths| (paths, training_checks(kind, options)));
-        let others = self.validation.iter().chain(&self.test);
-        let others = others.map(|paths| (paths, self.evaluation_checks(kind)));
+        // The training loop asks for the same checks, and so reuses their results.
+        let training = CheckOptions {
+            labels: LabelUse::SchemaLoss,
+            allow_unlearnable: config.train.allow_unlearnable,
+            ..CheckOptions::TRAINING
+        };
+        let evaluation =
+            if self.only_scores { CheckOptions::PREDICTION } else { CheckOptions::EVALUATION };
+        let train = self.train.iter().map(|paths| (paths, training));
+        let others = self.validation.iter().chain(&self.test).map(|paths| (paths, evaluation));
         train.chain(others).map(|(paths, checks)| Ok(paths.check(schema, checks)?)).collect()
-    }
-
-    pub(crate) fn evaluation_checks(&self, kind: Kind) -> CheckOptions {
-        match self.only_scores || kind == Kind::MatrixFactorization {
-            true => CheckOptions::PREDICTION,
-            false => CheckOptions::EVALUATION,
-        }
     }
 
     /// Returns the warnings about files that were not read, and those of the job's loops.
@@ -87,14 +81,5 @@ impl Data {
             }
         }
         Ok([warnings, job.warnings()].concat())
-    }
-}
-
-pub(crate) fn training_checks(kind: Kind, options: &Options) -> CheckOptions {
-    let ranks = kind == Kind::MatrixFactorization;
-    CheckOptions {
-        labels: if ranks { LabelUse::Ignored } else { LabelUse::SchemaLoss },
-        allow_unlearnable: options.allow_unlearnable.unwrap_or(false),
-        ..CheckOptions::TRAINING
     }
 }

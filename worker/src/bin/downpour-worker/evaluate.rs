@@ -2,24 +2,25 @@
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use downpour::Paths;
 
+use crate::config::{Config, Usage};
 use crate::data::Data;
 use crate::local::Local;
-use crate::options::{Options, Usage};
 use crate::setup::{Purpose, Setup};
 
 pub(crate) fn run(
-    options: &Options,
+    config: &Config,
+    config_file: Option<&Path>,
     data: &[String],
     report: Option<&Path>,
     scores: Option<&Path>,
     local: Option<&Local>,
 ) -> anyhow::Result<()> {
-    let data = match (data, &options.test) {
+    let data = match (data, &config.data.test) {
         ([], Some(test)) => test,
         ([], None) => bail!(Usage("--data is required: specify the files to evaluate on".into())),
         (data, _) => &data.to_vec(),
@@ -27,9 +28,9 @@ pub(crate) fn run(
     let data = &Paths::new(data);
     let inputs =
         Data { test: Some(data.clone()), only_scores: scores.is_some(), ..Data::default() };
-    let setup = Setup::new(options, Purpose::Evaluate, &inputs, None)?;
+    let setup = Setup::new(config, Purpose::Evaluate, &inputs, None)?;
     let files = data.files(&setup.schema)?;
-    let others = options.schema.iter().chain(&options.config).map(PathBuf::as_path);
+    let others = config.model.schema.as_deref().into_iter().chain(config_file);
     let inputs = Vec::from_iter(files.files().map(Path::new).chain(others));
     for (flag, output) in [("--scores", scores), ("--report", report)] {
         if let Some(output) = output.filter(|output| is_one_of(output, &inputs)) {

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use downpour::{Job, Steps};
 use downpour_local::workers::{Launch, WorkerFiles, WorkerReport, replica_warning};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::options::{Options, Usage};
+use crate::config::Config;
 
 /// The modules whose informational messages are routine, and so only go to the log file.
 const ROUTINE: [&str; 5] = [
@@ -36,23 +36,6 @@ pub(crate) struct Local {
     launch: Launch,
     files: WorkerFiles,
     pub(crate) report: Mutex<WorkerReport>,
-}
-
-/// Rejects the flags whose values come from psctl. In a config file they are only overridden, so
-/// that the file can also serve on a real cluster.
-pub(crate) fn check_flags(flags: &Options) -> Result<()> {
-    for (is_set, flag) in [
-        (flags.coordinators.is_some(), "--coordinators"),
-        (flags.worker_index.is_some(), "--worker-index"),
-        (flags.out.is_some(), "--out"),
-    ] {
-        if is_set {
-            bail!(Usage(format!(
-                "{flag} is set by psctl; remove it from the arguments after `--`"
-            )));
-        }
-    }
-    Ok(())
 }
 
 impl Local {
@@ -72,26 +55,27 @@ impl Local {
         Ok(local)
     }
 
-    /// Points `options` at the local cluster.
-    pub(crate) fn configure(&self, options: &mut Options) {
-        options.coordinators = Some(self.launch.coordinators.clone());
-        options.worker_index = Some(self.launch.worker.into());
-        options.out = Some(self.files.out(self.launch.worker));
+    /// Points `config` at the local cluster.
+    pub(crate) fn configure(&self, config: &mut Config) {
+        config.connect.coordinators = Some(self.launch.coordinators.clone());
+        config.job.worker = Some(self.launch.worker.into());
+        config.train.log_dir = Some(self.files.out(self.launch.worker));
     }
 
     /// Applies the defaults for training on a local cluster.
-    pub(crate) fn configure_training(&self, options: &mut Options) {
+    pub(crate) fn configure_training(&self, config: &mut Config) {
         let Launch { servers, replicas, .. } = self.launch;
-        let replicas = options.replicas.unwrap_or_else(|| replicas.into());
+        let replicas = config.job.replicas.unwrap_or_else(|| replicas.into());
         // The coordinators reject a job that has more replicas than there are servers.
         if let Some(warning) = replica_warning(replicas, servers) {
             self.show_once("replicas", &warning);
         }
-        options.replicas = Some(replicas.min(servers.into()));
+        config.job.replicas = Some(replicas.min(servers.into()));
         let mut report = self.report.lock();
-        report.job = options.job.get_or_insert_with(|| "local".into()).clone();
-        report.dataset = options.train.iter().flatten().next().and_then(|data| dataset_of(data));
-        report.has_test_data = options.test.is_some();
+        report.job = config.name.get_or_insert_with(|| "local".into()).clone();
+        report.dataset =
+            config.data.train.iter().flatten().next().and_then(|data| dataset_of(data));
+        report.has_test_data = config.data.test.is_some();
     }
 
     /// Returns true if no worker has called this for `topic` before.
@@ -231,15 +215,14 @@ mod tests {
             (Some("a"), Some(1), ("a", 1)),
             (None, Some(3), ("local", 2)),
         ] {
-            let coordinators = Some("production:7070".into());
-            let mut options =
-                Options { coordinators, job: job.map(Into::into), replicas, ..Options::default() };
-            assert!(check_flags(&options).is_err());
-            local.configure(&mut options);
-            local.configure_training(&mut options);
-            assert_eq!(options.job.as_deref().zip(options.replicas), Some(expected));
-            assert_eq!(options.coordinators.as_deref(), Some("a:1"));
-            assert_eq!(options.worker_index, Some(1));
+            let mut config = Config { name: job.map(Into::into), ..Config::default() };
+            config.connect.coordinators = Some("production:7070".into());
+            config.job.replicas = replicas;
+            local.configure(&mut config);
+            local.configure_training(&mut config);
+            assert_eq!(config.name.as_deref().zip(config.job.replicas), Some(expected));
+            assert_eq!(config.connect.coordinators.as_deref(), Some("a:1"));
+            assert_eq!(config.job.worker, Some(1));
         }
     }
 

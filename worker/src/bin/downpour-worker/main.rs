@@ -1,18 +1,16 @@
-//! Trains and evaluates the built-in models on a cluster, using only a schema file, data files and
-//! flags.
+//! Trains and evaluates the built-in models on a cluster, from a schema file, data files and a
+//! configuration.
 
 #[path = "../common/mod.rs"]
 mod common;
+mod config;
 mod data;
 mod evaluate;
+mod flags;
 mod local;
 mod optimizers;
-mod options;
 mod setup;
-mod stored;
-mod stream;
 mod train;
-mod validation;
 mod wording;
 
 use std::io::Write as _;
@@ -22,8 +20,9 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use clap::{Parser, Subcommand};
 
+use config::{Config, Usage};
+use flags::{Flags, TrainFlags};
 use local::Local;
-use options::{Options, Usage};
 
 #[derive(Parser)]
 #[command(
@@ -46,20 +45,8 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Train a model
-    #[command(after_help = "Examples:
-  downpour-worker train --coordinators 127.0.0.1:7070 --job ctr --model deepfm --schema ctr.toml \\
-      --train 'data/train/*.parquet' --epochs 2 --out runs/ctr
-  downpour-worker train --config ctr.toml --lr-dense 0.0005
-  downpour-worker train --config ctr.toml --train 's3://logs/clicks where day < 2026-12-01' \\
-      --test 's3://logs/clicks where day = 2026-12-01'
-  downpour-worker train --config ctr.toml --epochs 50 --eval-every 1epoch --eval-data valid.csv \\
-      --patience 3 --plateau-patience 1 --checkpoint-to /var/lib/downpour/checkpoints
-Exit status: 0 success, 1 failure, 2 usage error, 76 evicted from the job,
-143 aborted by Ctrl-C during a stop. After a graceful stop, the value of --stopped-status.")]
-    Train {
-        #[command(flatten)]
-        options: Box<Options>,
-    },
+    #[command(after_help = TRAIN_HELP, after_long_help = format!("{TRAIN_HELP}\n\n{}", flags::keys_help()))]
+    Train(TrainFlags),
     /// Create a job and its variables without training it
     #[command(after_help = "Example:
   downpour-worker init --config ctr.toml
@@ -67,23 +54,18 @@ Exit status: 0 success, 1 failure, 2 usage error, 76 evicted from the job,
   downpour-worker train --config ctr.toml
 Accepts all options of `train`. --train is needed only to find the length of list columns.
 Exit status: 0 success, 1 failure, 2 usage error.")]
-    Init {
-        #[command(flatten)]
-        options: Box<Options>,
-    },
+    Init(TrainFlags),
     /// Evaluate a trained model without modifying it
-    #[command(mut_args = options::hide_unused_by_evaluate, after_help = "\
+    #[command(after_help = "\
 Examples:
   downpour-worker evaluate --coordinators 127.0.0.1:7070 --job ctr --data test.parquet
   psctl local -- evaluate --checkpoint /var/lib/downpour/checkpoints --data test.parquet
-The model and schema are stored with the job. Model flags that are given must match them.
-Accepts all options of `train`, so both commands can share a --config file.
-Options that are not listed here are ignored.
-`mf-bpr` requires the --train files, to exclude each user's training items from the ranking.
+The model and schema are stored with the job. Model options that are given must match them.
+The --config file of `train` is accepted, and its options for training are ignored.
 Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluation finished.")]
     Evaluate {
         /// Data to evaluate on: files, directories, patterns, s3:// URIs or Delta tables, as for
-        /// --train [default: the value of --test]
+        /// `train --train` [default: data.test]
         #[arg(long, value_name = "PATH", num_args = 1..)]
         data: Vec<String>,
         /// Evaluate a checkpoint instead of the job: a location (a directory or s3://bucket/prefix)
@@ -95,20 +77,30 @@ Exit status: 0 success, 1 failure, 2 usage error, 143 stopped before the evaluat
         #[arg(long, value_name = "FILE")]
         report: Option<PathBuf>,
         /// Write predictions to this file instead of computing metrics: one line per row, with
-        /// input files in name order. Predictions are logits, or the user-item dot product for
-        /// `mf-bpr`. The data needs no labels. For probabilities next to row IDs, export the model
-        /// and run `psctl predict`
+        /// input files in name order. Predictions are logits. The data needs no labels. For
+        /// probabilities next to row IDs, export the model and run `psctl predict`
         #[arg(long, value_name = "FILE", conflicts_with = "report")]
         scores: Option<PathBuf>,
         #[command(flatten)]
-        options: Box<Options>,
+        flags: Flags,
     },
     /// List the built-in models
     Models,
 }
 
+const TRAIN_HELP: &str = "Examples:
+  downpour-worker train --coordinators 127.0.0.1:7070 --job ctr --model deepfm --schema ctr.toml \\
+      --train 'data/train/*.parquet' --epochs 2
+  downpour-worker train --config run.toml --set dense.lr=0.0005 'model.hidden=[64,32]'
+  downpour-worker train --config run.toml --train 's3://logs/clicks where day < 2026-12-01' \\
+      --test 's3://logs/clicks where day = 2026-12-01'
+  downpour-worker train --config run.toml --epochs 50 --checkpoints /var/lib/downpour/checkpoints \\
+      --set data.validation=valid.csv validation.patience=3
+Exit status: 0 success, 1 failure, 2 usage error, 76 evicted from the job,
+143 aborted by Ctrl-C during a stop. After a graceful stop, the value of stopped_status.";
+
 fn main() -> ExitCode {
-    downpour_core::setting::set_wording(wording::flag);
+    downpour_core::setting::set_wording(wording::key);
     let cli = Cli::parse();
     let mut stopped = ExitCode::SUCCESS;
     let outcome = if cli.check_options {
@@ -132,31 +124,32 @@ fn main() -> ExitCode {
 /// Runs a command. Sets `stopped` to the exit status that applies after a signal.
 fn run(command: Command, local: Option<&Local>, stopped: &mut ExitCode) -> anyhow::Result<()> {
     match command {
-        Command::Train { options } => {
-            let mut options = options.with_file()?;
+        Command::Train(flags) => {
+            let mut config = flags.load(local.is_some())?;
             if let Some(local) = local {
-                local.configure(&mut options);
-                local.configure_training(&mut options);
+                local.configure(&mut config);
+                local.configure_training(&mut config);
             }
-            if options.worker_index.is_none() {
-                options.worker_index = Some(downpour_local::Rank::from_env()?.index as usize);
+            if config.job.worker.is_none() {
+                config.job.worker = Some(downpour_local::Rank::from_env()?.index as usize);
             }
-            *stopped = options.stopped_status.map_or(ExitCode::SUCCESS, ExitCode::from);
+            *stopped = config.stopped_status.into();
             downpour::handle_signals()?;
-            train::run(&options, local)
+            train::run(&config, local)
         }
-        Command::Evaluate { data, checkpoint, report, scores, options } => {
+        Command::Evaluate { data, checkpoint, report, scores, flags } => {
             // Unlike training, an evaluation cannot be resumed, so a stop leaves its output
             // incomplete.
             *stopped = ExitCode::from(EXIT_STOPPED);
-            let mut options = Options { checkpoint, ..options.with_file()? };
+            let mut config = Config { checkpoint, ..flags.load(local.is_some())? };
             if let Some(local) = local {
-                local.configure(&mut options);
+                local.configure(&mut config);
             }
             downpour::handle_signals()?;
-            evaluate::run(&options, &data, report.as_deref(), scores.as_deref(), local)
+            let file = flags.config.as_deref();
+            evaluate::run(&config, file, &data, report.as_deref(), scores.as_deref(), local)
         }
-        Command::Init { options } => init(&options.with_file()?),
+        Command::Init(flags) => init(flags.load(false)?),
         Command::Models => models(),
     }
 }
@@ -164,22 +157,14 @@ fn run(command: Command, local: Option<&Local>, stopped: &mut ExitCode) -> anyho
 /// Finds the usage errors that need neither a cluster nor the data.
 fn check_options(command: Command, is_local: bool) -> anyhow::Result<()> {
     match command {
-        Command::Train { options } | Command::Init { options } => {
-            if is_local {
-                local::check_flags(&options)?;
-            }
-            let options = options.with_file()?;
-            options.validation()?;
-            options.job_options()?;
+        Command::Train(flags) | Command::Init(flags) => {
+            flags.load(is_local)?;
         }
-        Command::Evaluate { checkpoint, options, .. } => {
-            if is_local {
-                local::check_flags(&options)?;
-                let problem =
-                    "`evaluate` requires --checkpoint, because the local cluster starts empty";
-                ensure!(checkpoint.is_some(), Usage(problem.into()));
-            }
-            options.with_file()?;
+        Command::Evaluate { checkpoint, flags, .. } => {
+            flags.load(is_local)?;
+            let problem =
+                "`evaluate` requires --checkpoint, because the local cluster starts empty";
+            ensure!(checkpoint.is_some() || !is_local, Usage(problem.into()));
         }
         Command::Models => {}
     }
@@ -192,13 +177,14 @@ const EXIT_USAGE: u8 = 2;
 /// Exit status after a signal: 128 + SIGTERM, following shell convention.
 const EXIT_STOPPED: u8 = 143;
 
-fn init(options: &Options) -> anyhow::Result<()> {
-    let data = data::Data { validation: None, test: None, ..data::Data::for_training(options)? };
-    let setup = setup::Setup::new(options, setup::Purpose::Train, &data, None)?;
+fn init(mut config: Config) -> anyhow::Result<()> {
+    config.job.worker.get_or_insert(0);
+    let data = data::Data { validation: None, test: None, ..data::Data::for_training(&config)? };
+    let setup = setup::Setup::new(&config, setup::Purpose::Train, &data, None)?;
     setup.job.save()?;
     setup.job.schedule_checkpoints()?;
     setup.job.finish()?;
-    let job = options::required(&options.job, "--job")?;
+    let job = config.job_name()?;
     let tables = Vec::from_iter(setup.tables.into_keys());
     Ok(writeln!(std::io::stderr(), "job {job:?} is ready; its tables are: {}", tables.join(", "))?)
 }
@@ -209,22 +195,4 @@ fn models() -> anyhow::Result<()> {
         writeln!(out, "{name:<10} {about}")?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory as _;
-
-    use super::*;
-
-    #[test]
-    fn evaluate_accepts_train_options_but_hides_unused_ones() {
-        let mut command = Cli::command();
-        let evaluate = command.find_subcommand_mut("evaluate").expect("the subcommand exists");
-        let help = evaluate.render_long_help().to_string();
-        assert!(help.contains("--report") && help.contains("--hidden"), "{help}");
-        assert!(!help.contains("--fresh") && !help.contains("--lr-dense"), "{help}");
-        let line = "downpour-worker evaluate --data test.csv --fresh --lr-dense 0.1";
-        assert!(Cli::try_parse_from(line.split(' ')).is_ok());
-    }
 }

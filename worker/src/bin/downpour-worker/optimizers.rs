@@ -1,19 +1,17 @@
-//! Builds optimizer specs from command-line options.
+//! Builds optimizer specs from the tables `[sparse]`, `[dense]` and `[variables]`.
 
 use std::collections::BTreeMap;
 
+use anyhow::ensure;
 use downpour::{Job, OptimizerSpec};
-use downpour_core::model::optimizer::OptimizerOptions;
-pub(crate) use downpour_core::model::optimizer::{
-    OptimizerKind as Optimizer, ScheduleKind as LrSchedule,
-};
+use downpour_core::model::optimizer::{OptimizerKind, OptimizerOptions};
 use downpour_core::model::pattern;
 
-use crate::options::{Options, Usage};
+use crate::config::{Config, Usage};
 
 /// A setting for the variables that match a pattern.
 struct Override<'a> {
-    flag: &'static str,
+    key: &'static str,
     pattern: &'a str,
     /// The learning rate, or `None` to freeze the variables.
     rate: Option<f32>,
@@ -25,33 +23,32 @@ impl Override<'_> {
     }
 }
 
-impl Options {
-    fn overrides(&self) -> anyhow::Result<Vec<Override<'_>>> {
-        let mut overrides = Vec::new();
-        for text in self.lr.iter().flatten() {
-            let parsed =
-                text.split_once('=').and_then(|(name, rate)| Some((name, rate.parse().ok()?)));
-            let (pattern, rate) = parsed.ok_or_else(|| {
-                Usage(format!(
-                    "--lr {text}: expected NAME=RATE, such as item=0.01; use --lr-table and \
-                     --lr-dense for all variables"
-                ))
-            })?;
-            overrides.push(Override { flag: "--lr", pattern, rate: Some(rate) });
-        }
-        let frozen = self.freeze.iter().flatten();
-        overrides.extend(frozen.map(|pattern| Override { flag: "--freeze", pattern, rate: None }));
-        Ok(overrides)
+impl Config {
+    fn overrides(&self) -> impl Iterator<Item = Override<'_>> {
+        let rates = self.variables.lr.iter();
+        let rates = rates.map(|(pattern, &rate)| Override {
+            key: "variables.lr",
+            pattern,
+            rate: Some(rate),
+        });
+        let frozen = self.variables.freeze.iter().flatten();
+        rates.chain(frozen.map(|pattern| Override { key: "variables.freeze", pattern, rate: None }))
     }
 
-    /// Checks `--lr` and `--freeze` against the model's variables, and that training would change
-    /// at least one of them.
+    /// Checks `[variables]` against the model's variables, and that training would change at least
+    /// one of them.
     pub(crate) fn check_overrides(
         &self,
         mut variables: BTreeMap<String, OptimizerSpec>,
     ) -> anyhow::Result<()> {
-        for one in self.overrides()? {
-            let usage = |problem| Usage(format!("{}: {problem}", one.flag));
+        for name in variables.keys() {
+            // The keys of a table have no order, so neither pattern could take precedence.
+            let patterns = self.variables.lr.keys().filter(|one| pattern::matches(one, name));
+            let problem = format!("`variables.lr`: several patterns match {name:?}; keep only one");
+            ensure!(patterns.count() <= 1, Usage(problem));
+        }
+        for one in self.overrides() {
+            let usage = |problem| Usage(format!("`{}`: {problem}", one.key));
             pattern::require_match(one.pattern, variables.keys().map(String::as_str))
                 .map_err(usage)?;
             for (name, spec) in
@@ -62,116 +59,86 @@ impl Options {
                     .map_err(|invalid| usage(format!("variable {name:?}: {invalid}")))?;
             }
         }
-        let job = self.job.as_deref().unwrap_or_default();
+        let job = self.name.as_deref().unwrap_or_default();
         let problem = downpour::engine::why_untrainable(job, variables.into_values());
         problem.map_or(Ok(()), |problem| Err(Usage(problem).into()))
     }
 
-    /// Applies `--lr` and `--freeze` to the variables that this worker has defined.
+    /// Applies `[variables]` to the variables that this worker has defined.
     pub(crate) fn declare_overrides(&self, job: &Job) -> anyhow::Result<()> {
-        for one in self.overrides()? {
+        for one in self.overrides() {
             job.declare_optimizer(one.pattern, |spec| one.apply(spec))?;
         }
         Ok(())
     }
 
-    pub(crate) fn table_optimizer(&self) -> anyhow::Result<OptimizerSpec> {
-        let optimizer = self.optimizer_table.unwrap_or(Optimizer::Adagrad);
-        let spec = self.optimizer(optimizer, self.lr_table.unwrap_or(0.05), self.decay_table)?;
-        Ok(OptimizerSpec { clip_row_norm: self.clip_row_norm, ..spec })
+    pub(crate) fn sparse_optimizer(&self) -> anyhow::Result<OptimizerSpec> {
+        optimizer("sparse", &self.sparse, OptimizerKind::Adagrad, 0.05)
+    }
+
+    pub(crate) fn dense_optimizer(&self) -> anyhow::Result<OptimizerSpec> {
+        optimizer("dense", &self.dense, OptimizerKind::Adam, 1e-3)
     }
 
     /// Returns true if the tables use FTRL with L1 regularization, which keeps weights at zero
     /// until there is enough evidence.
-    pub(crate) fn has_sparse_tables(&self) -> bool {
-        self.optimizer_table == Some(Optimizer::Ftrl) && self.ftrl_l1.is_some_and(|l1| l1 > 0.0)
+    pub(crate) fn keeps_rows_at_zero(&self) -> bool {
+        self.sparse.optimizer == Some(OptimizerKind::Ftrl)
+            && self.sparse.ftrl_l1.is_some_and(|l1| l1 > 0.0)
     }
+}
 
-    pub(crate) fn dense_optimizer(&self) -> anyhow::Result<OptimizerSpec> {
-        let optimizer = self.optimizer_dense.unwrap_or(Optimizer::Adam);
-        self.optimizer(optimizer, self.lr_dense.unwrap_or(1e-3), self.decay_dense)
-    }
-
-    fn optimizer(
-        &self,
-        optimizer: Optimizer,
-        rate: f32,
-        decay: Option<f32>,
-    ) -> anyhow::Result<OptimizerSpec> {
-        let options = OptimizerOptions {
-            initial_accumulator: self.initial_accumulator,
-            momentum: self.momentum,
-            decay,
-            ftrl_beta: self.ftrl_beta,
-            ftrl_l1: self.ftrl_l1,
-            warm_up: self.warm_up,
-            lr_schedule: self.lr_schedule,
-            lr_steps: self.lr_steps,
-            lr_factor: self.lr_factor,
-            lr_floor: self.lr_floor,
-            ..OptimizerOptions::default()
-        };
-        Ok(options.apply(OptimizerSpec::new(optimizer.rule(rate))).map_err(Usage)?)
-    }
+fn optimizer(
+    table: &str,
+    options: &OptimizerOptions,
+    default_kind: OptimizerKind,
+    default_rate: f32,
+) -> anyhow::Result<OptimizerSpec> {
+    let spec = OptimizerSpec::new(options.optimizer.unwrap_or(default_kind).rule(default_rate));
+    Ok(options.apply(spec).map_err(|problem| Usage(format!("[{table}]: {problem}")))?)
 }
 
 #[cfg(test)]
 mod tests {
-    use downpour::{Ftrl, Momentum};
-    use downpour_core::setting::set_wording;
+    use downpour::{Ftrl, Momentum, Sgd};
 
     use super::*;
+    use crate::flags::tests::load;
 
     #[test]
-    fn flags_build_the_matching_optimizer() {
-        let options = Options {
-            optimizer_table: Some(Optimizer::Ftrl),
-            ftrl_l1: Some(0.5),
-            decay_table: Some(0.25),
-            clip_row_norm: Some(2.0),
-            optimizer_dense: Some(Optimizer::Nesterov),
-            lr_dense: Some(0.1),
-            warm_up: Some(10.into()),
-            lr_schedule: Some(LrSchedule::Cosine),
-            lr_steps: Some(100.into()),
-            lr_floor: Some(0.5),
-            ..Options::default()
-        };
-        let table = options.table_optimizer().unwrap();
-        let ftrl: OptimizerSpec = Ftrl::lr(0.05)
-            .l1(0.5)
-            .l2(0.25)
-            .clip_row_norm(2.0)
-            .warm_up(10)
-            .cosine(100, 0.025)
-            .into();
-        assert_eq!(table, ftrl);
+    fn tables_build_the_matching_optimizers() {
+        let schedule = "warm_up = 10\nlr_schedule = 'cosine'\nlr_steps = 100\nlr_floor = 0.5";
+        let file = format!(
+            "[sparse]\noptimizer = 'ftrl'\nftrl_l1 = 0.5\ndecay = 0.25\nclip_row_norm = 2\n\
+             {schedule}\n[dense]\noptimizer = 'nesterov'\nlr = 0.1\n{schedule}"
+        );
+        let config = load(&file, "").unwrap();
+        let sparse =
+            Ftrl::lr(0.05).l1(0.5).l2(0.25).clip_row_norm(2.0).warm_up(10).cosine(100, 0.025);
+        assert_eq!(config.sparse_optimizer().unwrap(), sparse.into());
         let dense = Momentum::lr(0.1).nesterov(true).warm_up(10).cosine(100, 0.05);
-        assert_eq!(options.dense_optimizer().unwrap(), dense.into());
+        assert_eq!(config.dense_optimizer().unwrap(), dense.into());
     }
 
     #[test]
-    fn schedule_without_lr_steps_is_rejected() {
-        set_wording(crate::wording::flag);
-        let options = Options { lr_schedule: Some(LrSchedule::Step), ..Options::default() };
-        assert!(options.dense_optimizer().unwrap_err().to_string().contains("--lr-steps"));
-    }
-
-    #[test]
-    fn flags_unused_by_the_schedule_are_rejected() {
-        set_wording(crate::wording::flag);
-        let plain = Options::default;
-        for (options, flag) in [
-            (Options { lr_steps: Some(5.into()), ..plain() }, "--lr-steps"),
-            (Options { lr_factor: Some(0.5), ..plain() }, "--lr-factor"),
-            (Options { lr_floor: Some(0.5), ..plain() }, "--lr-floor"),
-            (
-                Options { lr_schedule: Some(LrSchedule::Step), lr_floor: Some(0.5), ..plain() },
-                "--lr-floor",
-            ),
+    fn missing_or_unused_key_of_a_schedule_is_rejected() {
+        for (keys, start) in [
+            ("dense.lr_schedule=step", "[dense]: `lr_steps` is required"),
+            ("sparse.lr_steps=5", "[sparse]: `lr_steps` requires"),
+            ("sparse.lr_factor=0.5", "[sparse]: `lr_factor` requires"),
+            ("sparse.lr_floor=0.5", "[sparse]: `lr_floor` requires"),
+            ("sparse.lr_schedule=step sparse.lr_floor=0.5", "[sparse]: `lr_floor` requires"),
         ] {
-            let error = options.table_optimizer().unwrap_err().to_string();
-            assert!(error.starts_with(flag), "{error}");
+            let error = load("", &format!("--set {keys}")).err().unwrap();
+            assert!(error.starts_with(start), "{error}");
         }
+    }
+
+    #[test]
+    fn two_rates_for_one_variable_are_rejected() {
+        let config = load("[variables.lr]\nitem = 0.1\n'i*' = 0.2", "").unwrap();
+        let variables = BTreeMap::from([("item".to_owned(), Sgd::lr(1.0).into())]);
+        let error = config.check_overrides(variables).unwrap_err().to_string();
+        assert!(error.contains("several patterns match \"item\""), "{error}");
     }
 }

@@ -1,23 +1,22 @@
-//! Builds a job, its variables and a model from the options.
+//! Builds a job, its variables and a model from the configuration.
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use downpour::engine::{VariableShape, variable_name};
 use downpour::metrics::Scorer;
-use downpour::models::{self, Catalog, Inputs, Kind, MatrixFactorization, Model, Objective};
+use downpour::models::{self, Inputs, Kind, Model, Objective};
 use downpour::{
-    BuiltIn, Cluster, EngineError, Error, Features, Init, Job, ModelSpec, Network, OptimizerSpec,
-    Paths, Result, Schema, Source as _, Table, TableHandle, Validation, device,
+    BuiltIn, Cluster, EngineError, Error, Features, Init, Job, JobOptions, ModelSpec, Network,
+    OptimizerSpec, Paths, Result, Schema, Table, TableHandle, Validation,
 };
 use downpour_core::model::spec::{DenseSpec, Shape, VariableSpec};
 use tch::Device;
 use tch::nn::VarStore;
 
+use crate::config::{Config, Usage, required};
 use crate::data::Data;
-use crate::options::{Options, Usage, parsed, required};
 use crate::train::root_cause;
 
 /// The state shared by training and evaluation.
@@ -28,13 +27,9 @@ pub(crate) struct Setup {
     pub(crate) schema: Schema,
     pub(crate) tables: BTreeMap<String, TableHandle>,
     pub(crate) device: Device,
-    pub(crate) builtin: BuiltinModel,
-}
-
-/// A built-in model, which either predicts labels or ranks items.
-pub(crate) enum BuiltinModel {
-    Predictor { model: Box<dyn Model>, objective: Objective },
-    Ranker(Box<MatrixFactorization>),
+    pub(crate) model: Box<dyn Model>,
+    /// The objective of the labels for which the schema names none.
+    objective: Objective,
 }
 
 /// Training defines variables, while evaluation requires them to exist.
@@ -50,51 +45,43 @@ struct LocalSetup {
     schema: Schema,
     device: Device,
     vars: VarStore,
-    predictor: Option<Box<dyn Model>>,
+    model: Box<dyn Model>,
     check: Option<downpour_model::graph::Check>,
 }
 
 impl LocalSetup {
-    /// An open `job` supplies the schema if the options name none.
-    fn new(options: &Options, job: Option<&Job>, data: &Data) -> anyhow::Result<Self> {
-        let kind = Kind::named(required(&options.model, "--model")?).map_err(Usage)?;
+    /// An open `job` supplies the schema if the configuration names none.
+    fn new(config: &Config, job: Option<&Job>, data: &Data) -> anyhow::Result<Self> {
+        let kind =
+            Kind::named(required(&config.model.name, "--model", "model.name")?).map_err(Usage)?;
         let stored = job.map(Job::model).transpose()?.unwrap_or_default();
-        let schema = match (&options.schema, stored.schema) {
+        let schema = match (&config.model.schema, stored.schema) {
             (None, Some(stored)) => stored,
-            (path, _) => Schema::load(required(path, "--schema")?)?,
+            (path, _) => Schema::load(required(path, "--schema", "model.schema")?)?,
         };
-        let schema = match options.objective.map(Objective::from) {
+        let schema = match config.model.objective {
             // This is the default already. Writing it out would change the stored schema.
             None | Some(Objective::Binary) => schema,
             Some(objective) => schema.with_default_objective(objective)?,
         };
         let schema = data.with_list_lengths(schema)?;
-        let device = parsed(&options.device, "--device", device::Choice::Cpu)?.device()?;
-        tch::set_num_threads(options.threads.unwrap_or(1).max(1));
-        let model_options = models::Options {
-            hidden: options.hidden(),
-            dropout: options.dropout.unwrap_or(0.0),
-            norm: options.norm.map(Into::into).unwrap_or_default(),
-        };
+        let device = config.device()?.device()?;
+        tch::set_num_threads(config.threads.map_or(1, |threads| threads.get().into()));
+        let model_options = config.network_options();
         // This draws random numbers, so it comes before the seed. If the options do not suit the
         // model, the checks that follow explain why.
         let is_new = stored.network.is_none();
         let check = is_new.then(|| models::check(kind, &schema, &model_options).ok()).flatten();
         // Seeds the initial dense weights and dropout.
-        tch::manual_seed(options.seed() as i64);
+        tch::manual_seed(config.train.seed as i64);
         let vars = VarStore::new(device);
-        let predictor = match kind {
-            Kind::MatrixFactorization => None,
-            _ => {
-                let inputs = Inputs::new(kind, &schema).map_err(to_usage_error)?;
-                Some(models::build(kind, &vars, &inputs, &model_options).map_err(to_usage_error)?)
-            }
-        };
-        Ok(Self { kind, schema, device, vars, predictor, check })
+        let inputs = Inputs::new(kind, &schema).map_err(to_usage_error)?;
+        let model = models::build(kind, &vars, &inputs, &model_options).map_err(to_usage_error)?;
+        Ok(Self { kind, schema, device, vars, model, check })
     }
 
-    fn model(&self, options: &Options) -> ModelSpec {
-        let options = options.model_options(self.kind);
+    fn spec(&self, config: &Config) -> ModelSpec {
+        let options = config.stored_options(self.kind);
         let network = BuiltIn { kind: self.kind, options, check: self.check.clone() };
         ModelSpec::new(Some(Network::BuiltIn(network)), Some(self.schema.clone()))
     }
@@ -102,7 +89,7 @@ impl LocalSetup {
     /// Returns the model and the shapes of the variables that training will define.
     fn expected(
         &self,
-        options: &Options,
+        config: &Config,
     ) -> anyhow::Result<(ModelSpec, BTreeMap<String, VariableShape>)> {
         let mut shapes = BTreeMap::new();
         for (name, dim) in self.schema.tables()? {
@@ -112,7 +99,7 @@ impl LocalSetup {
             let shape = tensor.size().into_iter().map(|size| size as u64).collect();
             shapes.insert(variable_name(DENSE_PREFIX, &name)?, VariableShape::Dense(shape));
         }
-        Ok((self.model(options), shapes))
+        Ok((self.spec(config), shapes))
     }
 }
 
@@ -120,65 +107,69 @@ impl Setup {
     /// Validates all local inputs before changing anything in the cluster, including that
     /// `validation` suits the model and the cluster.
     pub(crate) fn new(
-        options: &Options,
+        config: &Config,
         purpose: Purpose,
         data: &Data,
         validation: Option<&Validation>,
     ) -> anyhow::Result<Self> {
-        let check_data = |local: &LocalSetup, options: &Options| -> anyhow::Result<_> {
-            let checks = data.check(local.kind, &local.schema, options)?;
+        let check_data = |local: &LocalSetup, config: &Config| -> anyhow::Result<_> {
+            let checks = data.check(&local.schema, config)?;
             check_monitor(local, validation).map(|()| checks)
         };
-        let check = |options: &Options, job: Option<&Job>| -> anyhow::Result<LocalSetup> {
-            let local = LocalSetup::new(options, job, data)?;
+        let check = |config: &Config, job: Option<&Job>| -> anyhow::Result<LocalSetup> {
+            let local = LocalSetup::new(config, job, data)?;
             if purpose == Purpose::Train {
-                check_definitions(&local, options)?;
+                check_definitions(&local, config)?;
             }
             Ok(local)
         };
-        let name = match &options.checkpoint {
-            Some(_) => options.job.as_deref().unwrap_or_default(),
-            None => required(&options.job, "--job")?,
+        let name = match &config.checkpoint {
+            Some(_) => config.name.as_deref().unwrap_or_default(),
+            None => config.job_name()?,
         };
         // Only these commands can create or delete a job. The others need an existing one.
-        let creates = purpose == Purpose::Train && (options.fresh || options.define_a_model());
-        let checked = creates.then(|| check(options, None)).transpose()?;
+        let creates = purpose == Purpose::Train && (config.job.fresh || config.defines_a_model());
+        let checked = creates.then(|| check(config, None)).transpose()?;
         // Labels that do not suit a new job may suit the objective of an existing one.
         let (checked, bad_labels) =
-            match checked.as_ref().map(|checked| check_data(checked, options)) {
-                Some(Err(error)) if options.fresh => return Err(error),
+            match checked.as_ref().map(|checked| check_data(checked, config)) {
+                Some(Err(error)) if config.job.fresh => return Err(error),
                 Some(Err(error)) => (None, Some(error)),
                 _ => (checked, None),
             };
-        let coordinators = required(&options.coordinators, "--coordinators")?;
-        if let Some(dir) = &options.tls_dir {
+        let coordinators =
+            required(&config.connect.coordinators, "--coordinators", "connect.coordinators")?;
+        if let Some(dir) = &config.connect.tls_dir {
             downpour_client::tls::install(Some(dir))?;
         }
-        let timeout =
-            options.wait_s.map_or(downpour::engine::Cluster::TIMEOUT_DEFAULT, Duration::from_secs);
+        let timeout = config.connect_timeout()?;
         let cluster = Cluster::connect_timeout(coordinators, timeout).map_err(to_usage_error)?;
         // A job that starts over loses the checkpoint location that it had.
-        if options.fresh
-            && options.checkpoint_to.is_none()
+        if config.job.fresh
+            && config.job.checkpoints.is_none()
             && validation.is_some_and(|validation| validation.keep_best)
         {
-            cluster.default_best_location(options.out.as_deref()).map_err(to_usage_error)?;
+            cluster
+                .default_best_location(config.train.log_dir.as_deref())
+                .map_err(to_usage_error)?;
         }
-        let job = open(&cluster, name, options, purpose, checked.as_ref())
+        let job = open(&cluster, name, config, purpose, checked.as_ref())
             .map_err(|error| bad_labels.unwrap_or(error))?;
         let stored = job.model().map_err(|error| root_cause(&job, error.into()))?;
-        let given = options;
-        let options = &options.with_stored(&stored);
+        let given = config;
+        let config = &config.with_stored(&stored);
         let local = match checked {
-            Some(local) if given.model_options(local.kind) == options.model_options(local.kind) => {
+            Some(local)
+                if given.stored_options(local.kind) == config.stored_options(local.kind) =>
+            {
                 local
             }
-            _ => check(options, Some(&job))?,
+            _ => check(config, Some(&job))?,
         };
         // A schema that is not the job's is the better explanation of data that does not suit it.
-        let checks = check_data(&local, options);
+        let checks = check_data(&local, config);
         if checks.is_err() && purpose == Purpose::Evaluate {
-            job.check_model(&local.model(options))?;
+            job.check_model(&local.spec(config))?;
         }
         for check in checks? {
             job.report_check(&check)?;
@@ -186,44 +177,39 @@ impl Setup {
                 tracing::info!("{questions}; the check continues with the other rows");
             }
         }
-        Self::on(&job, data, local, options, purpose).map_err(|error| root_cause(&job, error))
+        Self::on(&job, data, local, config, purpose).map_err(|error| root_cause(&job, error))
     }
 
     fn on(
         job: &Job,
         data: &Data,
         local: LocalSetup,
-        options: &Options,
+        config: &Config,
         purpose: Purpose,
     ) -> anyhow::Result<Self> {
-        let model = local.model(options);
-        let LocalSetup { kind, schema, device, vars, predictor, .. } = local;
+        let spec = local.spec(config);
+        let LocalSetup { kind, schema, device, vars, model, .. } = local;
         // Of two workers that start a job with different models, only one may define variables.
         if purpose == Purpose::Train && !job.has_variables() {
-            job.store_model(&model)?;
+            job.store_model(&spec)?;
         }
-        job.check_model(&model)?;
+        job.check_model(&spec)?;
         let stored = job.model()?;
-        let tables = tables(job, &schema, kind, options, purpose)?;
-        let builtin = match predictor {
-            Some(model) => BuiltinModel::Predictor {
-                model,
-                objective: options.objective.map(Into::into).unwrap_or_default(),
-            },
-            None => BuiltinModel::Ranker(Box::new(factorization(&schema, data, &tables, options)?)),
-        };
+        let tables = tables(job, &schema, kind, config, purpose)?;
         match purpose {
             Purpose::Train => {
-                job.dense(DENSE_PREFIX, &vars, options.dense_optimizer()?)?;
-                options.declare_overrides(job)?;
+                job.dense(DENSE_PREFIX, &vars, config.dense_optimizer()?)?;
+                config.declare_overrides(job)?;
                 if stored.network.is_none() {
-                    job.store_model(&model)?;
+                    job.store_model(&spec)?;
                 }
             }
             Purpose::Evaluate => job.existing_dense(DENSE_PREFIX, &vars)?,
         }
         job.finish_warm_start()?;
-        Ok(Self { job: job.clone(), data: data.clone(), kind, schema, tables, device, builtin })
+        let objective = config.model.objective.unwrap_or_default();
+        let job = job.clone();
+        Ok(Self { job, data: data.clone(), kind, schema, tables, device, model, objective })
     }
 
     pub(crate) fn features(&self) -> Features {
@@ -236,22 +222,10 @@ impl Setup {
         data: &Paths,
         sharing: Option<downpour::Sharing>,
     ) -> Result<serde_json::Value> {
-        let report = match &self.builtin {
-            BuiltinModel::Predictor { model, objective } => {
-                let evaluation = self.job.evaluation(data.clone(), self.features());
-                let evaluation =
-                    evaluation.device(self.device).objective(*objective).shared(sharing);
-                serde_json::to_value(evaluation.run(|step| model.forward(step, false))?)
-            }
-            BuiltinModel::Ranker(model) => {
-                let check = data.check(&self.schema, self.data.evaluation_checks(self.kind))?;
-                let test = Catalog::read(check.dataset().clone(), &self.schema)?;
-                let report = model.rank(&self.job, &test, &RANKING_CUTOFFS)?;
-                self.job.log_evaluation(&report);
-                serde_json::to_value(report)
-            }
-        };
-        report.map_err(|error| Error::usage(error.to_string()))
+        let evaluation = self.job.evaluation(data.clone(), self.features());
+        let evaluation = evaluation.device(self.device).objective(self.objective).shared(sharing);
+        let report = evaluation.run(|step| self.model.forward(step, false))?;
+        serde_json::to_value(report).map_err(|error| Error::usage(error.to_string()))
     }
 
     /// Like [`Setup::evaluate`], with all warnings of this process in the report.
@@ -267,19 +241,13 @@ impl Setup {
     /// Writes one line per row, in file order, with one prediction per label.
     pub(crate) fn scores(&self, data: &Paths, mut out: impl Write) -> anyhow::Result<()> {
         let mut written: std::io::Result<()> = Ok(());
-        let has_logits = matches!(self.builtin, BuiltinModel::Predictor { .. });
-        let rate = self.schema.negative_sampling_rate().filter(|_| has_logits);
+        let rate = self.schema.negative_sampling_rate();
         let text = |score: f32| rate.map_or(score, |rate| rate.correct_logit(score)).to_string();
         // The whole schema has been compared with the job's already.
         let schema = self.data.schema_to_read(&self.schema)?;
         let features = Features::from_schema(&schema, self.tables.clone()).unchecked();
         self.job.evaluation(data.clone(), features).device(self.device).for_each(|step| {
-            let scores = tch::no_grad(|| match &self.builtin {
-                BuiltinModel::Predictor { model, .. } => model.forward(step, false),
-                BuiltinModel::Ranker(_) => {
-                    MatrixFactorization::score(&step.embedding_at(0), &step.embedding_at(1))
-                }
-            })?;
+            let scores = tch::no_grad(|| self.model.forward(step, false))?;
             let scores = scores.f_to_device(Device::Cpu)?.f_view([step.len() as i64, -1])?;
             for row in Vec::<Vec<f32>>::try_from(scores)? {
                 let row: Vec<String> = row.into_iter().map(text).collect();
@@ -307,39 +275,33 @@ fn to_usage_error(error: Error) -> anyhow::Error {
 
 /// The name prefix of dense variables (`net/…`).
 const DENSE_PREFIX: &str = "net";
-/// The cutoffs `k` of the ranking metrics.
-const RANKING_CUTOFFS: [usize; 3] = [5, 10, 20];
 
 fn open(
     cluster: &Cluster,
     name: &str,
-    options: &Options,
+    config: &Config,
     purpose: Purpose,
     new: Option<&LocalSetup>,
 ) -> anyhow::Result<Job> {
     let creates = new.is_some();
     let mut builder = cluster.job(name);
     if purpose == Purpose::Evaluate {
-        if let Some(seconds) = options.deadline_s {
-            builder = builder.deadline(Duration::from_secs(seconds));
-        }
-        let builder = builder.worker_name("evaluate");
-        return Ok(match &options.checkpoint {
+        // The other options would change the job.
+        let options = JobOptions { timeout: config.job.timeout, ..JobOptions::default() };
+        let builder = builder.options(&options).map_err(to_usage_error)?.worker_name("evaluate");
+        return Ok(match &config.checkpoint {
             Some(location) => builder.open_checkpoint(location)?,
             None => builder.existing().evaluator().open()?,
         });
     }
-    let job_options = options.job_options()?;
-    builder = builder.options(&job_options).map_err(to_usage_error)?;
-    if let Some((warm_start, new)) = job_options.warm_start()?.zip(new) {
-        let expected = Some(new.expected(options)?);
-        builder = builder.warm_start(downpour::WarmStart { expected, ..warm_start });
-    }
-    if !creates {
+    builder = builder.options(&config.job).map_err(to_usage_error)?;
+    if let Some(new) = new {
+        let (model, shapes) = new.expected(config)?;
+        builder = builder.expect(model, shapes);
+    } else {
         builder = builder.existing();
     }
-    // An existing job keeps its seed. A different `--seed` may still reorder the remaining data.
-    builder.seed_if_new(options.seed()).open().map_err(|error| match error {
+    builder.open().map_err(|error| match error {
         Error::Engine(EngineError::Cluster(downpour_client::Error::NotFound { .. }))
             if !creates =>
         {
@@ -352,29 +314,23 @@ fn open(
 }
 
 /// Validates the table and dense variable definitions locally, as the coordinator would.
-fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()> {
-    options.train_options()?;
-    ensure!(
-        local.kind != Kind::MatrixFactorization
-            || matches!(local.schema.features(), [user, item, ..] if user.dim == item.dim),
-        Usage("mf-bpr needs two key features with the same `dim`: the user, then the item".into())
-    );
-    if let Some(out) = &options.out {
-        std::fs::create_dir_all(out)
-            .with_context(|| format!("cannot create --out {}", out.display()))?;
+fn check_definitions(local: &LocalSetup, config: &Config) -> anyhow::Result<()> {
+    if let Some(dir) = &config.train.log_dir {
+        std::fs::create_dir_all(dir)
+            .with_context(|| format!("cannot create `train.log_dir` {}", dir.display()))?;
     }
-    let table = table(local.kind, options)?;
+    let table = table(config)?;
     for (name, dim) in local.schema.tables()? {
         let definition = table(local.kind.table_dim(dim));
         let valid = definition.validate(name).map_err(|error| to_usage_error(error.into()));
         valid.with_context(|| format!("table {name:?}"))?;
     }
-    if options.l2.is_some_and(|l2| l2 != 0.0) && local.schema.tables()?.is_empty() {
-        let message = "--l2 applies to embedding rows, but the schema has no keys; use --decay-dense for \
-             the dense weights";
+    if config.model.l2 != 0.0 && local.schema.tables()?.is_empty() {
+        let message = "`model.l2` applies to embedding rows, but the schema has no keys; use \
+                       `dense.decay` for the dense weights";
         return Err(Usage(message.into()).into());
     }
-    let optimizer = options.dense_optimizer()?;
+    let optimizer = config.dense_optimizer()?;
     if local.vars.variables().values().any(tch::Tensor::requires_grad) {
         let shape = Shape::Dense(DenseSpec { shape: Vec::new(), block_floats: 1, striped: false });
         let spec = VariableSpec { name: DENSE_PREFIX.into(), optimizer, shape };
@@ -382,13 +338,13 @@ fn check_definitions(local: &LocalSetup, options: &Options) -> anyhow::Result<()
     }
     let mut variables = BTreeMap::new();
     for (name, _) in local.schema.tables()? {
-        variables.insert(name.to_owned(), options.table_optimizer()?);
+        variables.insert(name.to_owned(), config.sparse_optimizer()?);
     }
     for (name, tensor) in local.vars.variables() {
         let optimizer = OptimizerSpec { frozen: !tensor.requires_grad(), ..optimizer };
         variables.insert(downpour::engine::variable_name(DENSE_PREFIX, &name)?, optimizer);
     }
-    options.check_overrides(variables)
+    config.check_overrides(variables)
 }
 
 /// Checks that the model's reports will have the monitored metric.
@@ -396,20 +352,14 @@ fn check_monitor(local: &LocalSetup, validation: Option<&Validation>) -> anyhow:
     let Some(monitor) = validation.and_then(|validation| validation.monitor.as_ref()) else {
         return Ok(());
     };
-    let empty_report = if local.predictor.is_some() {
-        serde_json::to_value(Scorer::new(&local.schema, None).report())?
-    } else {
-        let names =
-            RANKING_CUTOFFS.map(|k| ["hr", "ndcg", "recall"].map(|metric| format!("{metric}@{k}")));
-        names.into_iter().flatten().map(|name| (name, serde_json::Value::Null)).collect()
-    };
+    let empty_report = serde_json::to_value(Scorer::new(&local.schema, None).report())?;
     monitor.check(&empty_report).map_err(|error| Usage(error.to_string()).into())
 }
 
 /// Returns a function that builds a table definition from its dimension.
-fn table(kind: Kind, options: &Options) -> anyhow::Result<impl Fn(u32) -> Table + use<>> {
-    let init = Init::Normal { mean: 0.0, std: options.init_std(kind) };
-    let optimizer = options.table_optimizer()?;
+fn table(config: &Config) -> anyhow::Result<impl Fn(u32) -> Table + use<>> {
+    let init = Init::Normal { mean: 0.0, std: config.init_std() };
+    let optimizer = config.sparse_optimizer()?;
     Ok(move |dim| Table::dim(dim).optimizer(optimizer).init(init))
 }
 
@@ -417,11 +367,11 @@ fn tables(
     job: &Job,
     schema: &Schema,
     kind: Kind,
-    options: &Options,
+    config: &Config,
     purpose: Purpose,
 ) -> anyhow::Result<BTreeMap<String, TableHandle>> {
     if purpose == Purpose::Train {
-        return models::tables(kind, job, schema, table(kind, options)?).map_err(add_init_std_hint);
+        return models::tables(kind, job, schema, table(config)?).map_err(add_init_std_hint);
     }
     let found = schema.tables()?.into_iter().map(|(name, dim)| {
         let table = job.existing_table(name)?;
@@ -448,27 +398,8 @@ fn add_init_std_hint(error: Error) -> anyhow::Error {
     );
     let error = anyhow::Error::new(error);
     if is_init_mismatch {
-        error.context("pass the --init-std that the job was created with")
+        error.context("set the `model.init_std` that the job was created with")
     } else {
         error
     }
-}
-
-fn factorization(
-    schema: &Schema,
-    data: &Data,
-    tables: &BTreeMap<String, TableHandle>,
-    options: &Options,
-) -> anyhow::Result<MatrixFactorization> {
-    // `evaluate` reads the training data only here.
-    let train = data.train.clone().or_else(|| options.train.as_ref().map(Paths::new));
-    if train.as_ref().is_some_and(Paths::is_stream) {
-        let problem = "this model draws its negatives from all of the data, so it needs files";
-        anyhow::bail!(Usage(format!("--train is a stream, but {problem}")));
-    }
-    let seen = Catalog::read(required(&train, "--train")?.clone(), schema)?;
-    let table = |feature: usize| tables[&schema.features()[feature].table].clone();
-    let worker = options.worker_index.unwrap_or(0) as u64;
-    let seed = options.seed().wrapping_add(worker << 32);
-    Ok(MatrixFactorization::new(table(0), table(1), seen, options.l2.unwrap_or(0.0), seed)?)
 }

@@ -2,18 +2,17 @@
 
 use std::io::Write as _;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use downpour::{
-    EngineError, Error, Event, Job, Paths, Result, RolledBack, StartPosition, Step, Steps,
-    Validation,
+    BestScore, EngineError, Error, Event, Job, LabelUse, Paths, Result, RolledBack, StartPosition,
+    Step, Steps, Validation, ValidationSummary,
 };
 use tch::{Kind, Tensor};
 
-use crate::data::{Data, training_checks};
+use crate::config::{Config, required};
+use crate::data::Data;
 use crate::local::Local;
-use crate::options::{Options, Usage, required};
-use crate::setup::{BuiltinModel, Purpose, Setup};
-use crate::validation;
+use crate::setup::{Purpose, Setup};
 
 /// Only the first worker of `psctl local` reports its start position. One that starts a moment
 /// later would seem to resume an earlier run.
@@ -28,12 +27,12 @@ struct LostPushes {
 }
 
 /// Trains to completion, resuming from the latest checkpoint whenever the job is rolled back.
-pub(crate) fn run(options: &Options, local: Option<&Local>) -> anyhow::Result<()> {
-    let mut options = options.clone();
+pub(crate) fn run(config: &Config, local: Option<&Local>) -> anyhow::Result<()> {
+    let mut config = config.clone();
     let mut lost = LostPushes::default();
-    let data = Data::for_training(&options)?;
+    let data = Data::for_training(&config)?;
     loop {
-        match train(&options, &data, &mut lost, local) {
+        match train(&config, &data, &mut lost, local) {
             Err(error) if is_rollback(&error) => tracing::warn!("{error}; restarting from there"),
             Err(error)
                 if matches!(error.downcast_ref(), Some(Error::Engine(EngineError::Stalled(_)))) => {
@@ -43,7 +42,7 @@ pub(crate) fn run(options: &Options, local: Option<&Local>) -> anyhow::Result<()
                     matches!(error.downcast_ref(), Some(Error::Engine(EngineError::Usage(_))))
                 });
                 if lost.unreported && !(is_refused && lost.rolled_back.is_empty()) {
-                    let worker = options.worker_index.unwrap_or(0);
+                    let worker = config.worker();
                     let rolled_back = &lost.rolled_back;
                     tracing::info!(
                         worker,
@@ -55,7 +54,7 @@ pub(crate) fn run(options: &Options, local: Option<&Local>) -> anyhow::Result<()
                 return ended;
             }
         }
-        options.fresh = false;
+        config.job.fresh = false;
     }
 }
 
@@ -64,24 +63,18 @@ fn is_rollback(error: &anyhow::Error) -> bool {
 }
 
 fn train(
-    options: &Options,
+    config: &Config,
     data: &Data,
     lost: &mut LostPushes,
     local: Option<&Local>,
 ) -> anyhow::Result<()> {
-    let train = required(&data.train, "--train")?;
-    if let Some(norm) = options.clip_norm {
-        ensure!(
-            norm > 0.0 && norm.is_finite(),
-            Usage(format!("--clip-norm is {norm}, but must be positive"))
-        );
-    }
-    let validation = options.validation()?;
-    let setup = Setup::new(options, Purpose::Train, data, validation.as_ref())?;
+    let train = required(&data.train, "--train", "data.train")?;
+    let validation = config.validation()?;
+    let setup = Setup::new(config, Purpose::Train, data, validation.as_ref())?;
     setup.job.inherit_rolled_back(std::mem::take(&mut lost.rolled_back));
-    let trained = train_on(&setup, options, train, validation, local);
+    let trained = train_on(&setup, config, train, validation, local);
     lost.unreported = trained.is_err();
-    let ended = trained.and_then(|trained| finish_training(&setup, options, &trained, local));
+    let ended = trained.and_then(|trained| finish_training(&setup, config, &trained, local));
     lost.rolled_back = setup.job.rolled_back();
     ended.map_err(|error| root_cause(&setup.job, error))
 }
@@ -102,41 +95,42 @@ pub(crate) fn root_cause(job: &Job, error: anyhow::Error) -> anyhow::Error {
 
 fn train_on(
     setup: &Setup,
-    options: &Options,
+    config: &Config,
     train: &Paths,
     validation: Option<Validation>,
     local: Option<&Local>,
 ) -> anyhow::Result<Steps> {
-    let train_options = options.train_options()?;
     let mut builder = setup
         .job
         .train(train.clone(), setup.features())
-        .checks(training_checks(setup.kind, options))
-        .options(&train_options)?
-        .in_order(options.in_order.unwrap_or(false))
+        .options(&config.train)?
+        .label_use(LabelUse::SchemaLoss)
         .device(setup.device)
-        .on_nonfinite(options.on_nonfinite.map(Into::into).unwrap_or_default());
-    if let Some(validation) = validation {
-        let data = required(&setup.data.validation, "--eval-data")?.clone();
+        .on_nonfinite(config.on_nonfinite);
+    if let Some((validation, data)) = validation.zip(setup.data.validation.clone()) {
         let validation = validation.with_data(data, &setup.schema).map_err(Error::from)?;
         builder = builder.validation(Validation { assists: true, ..validation });
     }
-    let mut steps = builder.dynamic_sharding().start()?;
-    if options.worker_index.unwrap_or(0) == 0 {
-        let params =
-            [("dropout", options.dropout), ("l2", options.l2), ("clip_norm", options.clip_norm)];
+    let mut steps = builder.start()?;
+    if config.worker() == 0 {
+        let if_set = |value: f64| (value != 0.0).then_some(value);
+        let params = [
+            ("dropout", if_set(config.model.dropout)),
+            ("l2", if_set(config.model.l2)),
+            ("clip_norm", config.clip_norm),
+        ];
         let params =
             params.into_iter().filter_map(|(name, value)| Some((name, value?.to_string())));
         setup.job.log_params(&Vec::from_iter(params));
     }
     let start = steps.start_position().clone();
-    print_start_position(options, &start, steps.validation_summary().stopped_early, local)?;
+    print_start_position(config, &start, steps.validation_summary().stopped_early, local)?;
     let clock = start.clock;
     if clock > 0 {
         // Reseed so that a resumed run does not repeat earlier dropout masks.
-        tch::manual_seed(options.seed().wrapping_add(clock) as i64);
+        tch::manual_seed(config.train.seed.wrapping_add(clock) as i64);
     }
-    let trained = run_steps(setup, options, train_options.batch_size, &mut steps);
+    let trained = run_steps(setup, config, &mut steps);
     if let Some(local) = local {
         // The samples of a worker that is evicted count too.
         local.add_loop(&steps);
@@ -144,27 +138,21 @@ fn train_on(
     trained.map(|()| steps)
 }
 
-fn run_steps(
-    setup: &Setup,
-    options: &Options,
-    batch_size: usize,
-    steps: &mut Steps,
-) -> anyhow::Result<()> {
-    let l2 = options.l2.unwrap_or(0.0);
+fn run_steps(setup: &Setup, config: &Config, steps: &mut Steps) -> anyhow::Result<()> {
     while let Some(event) = steps.next_event()? {
         let Event::Step(step) = event else {
-            let data = required(&setup.data.validation, "--eval-data")?;
+            let data = setup.data.validation.as_ref().context("there is no validation data")?;
             steps.validated(&setup.evaluate(data, steps.sharing())?)?;
             continue;
         };
-        let loss = loss(setup, steps, &step, l2)?;
-        let batch_share = step.len() as f64 / batch_size as f64;
+        let loss = loss(setup, steps, &step, config.model.l2)?;
+        let batch_share = step.len() as f64 / config.train.batch_size as f64;
         let mut grads = step.backward(&loss)?;
         // The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
         if batch_share < 1.0 {
             grads.scale(batch_share);
         }
-        if let Some(norm) = options.clip_norm {
+        if let Some(norm) = config.clip_norm {
             grads.clip_norm(norm);
         }
         grads.push()?;
@@ -176,11 +164,11 @@ fn run_steps(
 /// Logs a summary, saves a checkpoint and runs the final evaluation.
 fn finish_training(
     setup: &Setup,
-    options: &Options,
+    config: &Config,
     steps: &Steps,
     local: Option<&Local>,
 ) -> anyhow::Result<()> {
-    let worker = options.worker_index.unwrap_or(0);
+    let worker = config.worker();
     let rolled_back = setup.job.rolled_back();
     let end = steps.position();
     if end.batches > 0 {
@@ -204,11 +192,12 @@ fn finish_training(
     let summary = steps.validation_summary();
     // The report of `psctl local` has the same summary.
     if !setup.job.stopping() && local.is_none() {
-        validation::print_summary(&summary)?;
+        print_summary(&summary)?;
     }
+    let keeps_best = config.validation()?.is_some_and(|validation| validation.keep_best);
     // Save first, so that the checkpoint holds the model that is evaluated.
     if steps.finished_the_job()
-        && (summary.checkpoint.is_none() || !options.keeps_best())
+        && (summary.checkpoint.is_none() || !keeps_best)
         && !setup.job.stopping()
         && let Some(name) = setup.job.save()?
     {
@@ -249,18 +238,18 @@ fn report_to_psctl(setup: &Setup, local: &Local) -> anyhow::Result<()> {
 
 /// Prints where training starts, except for a new job without checkpoints.
 fn print_start_position(
-    options: &Options,
+    config: &Config,
     start: &StartPosition,
     stopped_early: bool,
     local: Option<&Local>,
 ) -> anyhow::Result<()> {
-    let job = required(&options.job, "--job")?;
+    let job = config.job_name()?;
     let StartPosition { epoch, epochs, tasks_done, tasks, samples, checkpoint, done, .. } = start;
     let from = match checkpoint {
         Some((name, uri)) => format!("job {job:?} (restored from checkpoint {name} in {uri})"),
         None => format!("job {job:?}"),
     };
-    let line = match (done, samples, &options.checkpoint_to) {
+    let line = match (done, samples, &config.job.checkpoints) {
         _ if start.is_stream => format!("{from}: reading the stream after {samples} samples"),
         (true, ..) if stopped_early => format!(
             "{from}: training on this data has already stopped early; train on new data, or use \
@@ -290,12 +279,21 @@ fn print_start_position(
     writeln!(std::io::stderr(), "{line}").context("cannot write to stderr")
 }
 
-fn loss(setup: &Setup, steps: &Steps, step: &Step, l2: f64) -> Result<Tensor> {
-    let model = match &setup.builtin {
-        BuiltinModel::Ranker(model) => return model.loss(step),
-        BuiltinModel::Predictor { model, .. } => model,
+/// Prints the best score and where its model is.
+fn print_summary(summary: &ValidationSummary) -> anyhow::Result<()> {
+    let Some(BestScore { monitor, value, clock, .. }) = &summary.best else { return Ok(()) };
+    let stopped = if summary.stopped_early { "stopped early; " } else { "" };
+    let model = match &summary.checkpoint {
+        Some((name, uri)) => format!("that model is checkpoint {name} in {uri}"),
+        None => "the job holds the last model; `validation.keep_best` keeps the best one".into(),
     };
-    let outputs = model.forward(step, true)?;
+    let metric = &monitor.metric;
+    writeln!(std::io::stderr(), "{stopped}best {metric} {value:.5} at step {clock}; {model}")
+        .context("cannot write to stderr")
+}
+
+fn loss(setup: &Setup, steps: &Steps, step: &Step, l2: f64) -> Result<Tensor> {
+    let outputs = setup.model.forward(step, true)?;
     steps.score(step, &outputs)?;
     let loss = downpour::models::loss(&outputs, step)?;
     if l2 == 0.0 {

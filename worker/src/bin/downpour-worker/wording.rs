@@ -1,38 +1,35 @@
-//! The flags that the libraries' messages name.
+//! The keys and flags that the libraries' messages name.
 
 use downpour_core::setting::Setting;
 
-pub(crate) fn flag(setting: Setting<'_>) -> Option<String> {
+pub(crate) fn key(setting: Setting<'_>) -> Option<String> {
     let words = match setting {
         Setting::Job => "--job",
         Setting::Fresh => "--fresh",
-        Setting::WorkerIndex | Setting::Named("worker") => "--worker-index",
-        Setting::Checkpoints | Setting::Named("checkpoints") => "--checkpoint-to",
-        Setting::Model => "--schema and the model flags",
-        Setting::ModelOption(name) => &format!("`--{}`", name.replace('_', "-")),
-        Setting::Named("timeout") => "--deadline-s",
-        Setting::Named("keep_checkpoints") => "--checkpoint-keep",
-        Setting::Named("log_dir") => "--out",
-        Setting::Named("every") => "--eval-every",
-        Setting::Named(name) => &format!("--{}", name.replace('_', "-")),
-        Setting::WarmStart => "--warm-start",
-        Setting::WarmStartFrom(source) => &format!("`--warm-start {source}`"),
-        Setting::WarmStartVariables => "--warm-start-variables",
-        Setting::WarmStartPattern(pattern) => &format!("--warm-start-variables '{pattern}'"),
-        Setting::WarmStartOverlap => "--warm-start-overlap",
-        Setting::Freeze => "--freeze",
-        Setting::StreamStart => "--start",
-        Setting::KafkaProperties => "--kafka-property",
-        Setting::SchemaRegistry => "--schema-registry",
-        Setting::SkipRewrites => "--skip-rewrites",
-        Setting::LearningRate => "--lr-table, --lr-dense",
-        Setting::RestartSchedule => "--restart-schedule",
-        Setting::ConstantSchedule => "--lr-schedule constant",
-        Setting::Monitor => "--monitor",
-        Setting::MaxMalformed => "--max-malformed",
-        Setting::Patience => "--patience",
-        Setting::PlateauFloor => "--plateau-floor",
-        Setting::AllowUnlearnable => "--allow-unlearnable",
+        Setting::Checkpoints => "--checkpoints",
+        Setting::Model => "--schema and the options in [model]",
+        Setting::ModelOption("model") => "`model.name`",
+        Setting::ModelOption(name) => &format!("`model.{name}`"),
+        Setting::Named(name) => &qualified(name),
+        Setting::WorkerIndex => "`job.worker`",
+        Setting::WarmStart => "`job.warm_start`",
+        Setting::WarmStartFrom(source) => &format!("`job.warm_start={source}`"),
+        Setting::WarmStartVariables => "`job.warm_start_variables`",
+        Setting::WarmStartPattern(pattern) => &format!("{pattern:?} in `job.warm_start_variables`"),
+        Setting::WarmStartOverlap => "`job.warm_start_overlap=true`",
+        Setting::Freeze => "`variables.freeze`",
+        Setting::StreamStart => "`stream.start`",
+        Setting::KafkaProperties => "`stream.properties`",
+        Setting::SchemaRegistry => "`stream.schema_registry`",
+        Setting::SkipRewrites => "`stream.skip_rewrites=true`",
+        Setting::MaxMalformed => "`stream.max_malformed`",
+        Setting::LearningRate => "`sparse.lr`, `dense.lr`",
+        Setting::RestartSchedule => "`train.restart_schedule=true`",
+        Setting::ConstantSchedule => "`lr_schedule=constant`",
+        Setting::Monitor => "`validation.monitor`",
+        Setting::Patience => "`validation.patience`",
+        Setting::PlateauFloor => "`validation.plateau_floor`",
+        Setting::AllowUnlearnable => "`train.allow_unlearnable=true`",
         Setting::ExportData
         | Setting::MinCount
         | Setting::WeightsOnly
@@ -46,4 +43,14 @@ pub(crate) fn flag(setting: Setting<'_>) -> Option<String> {
         | Setting::FileColumns => return None,
     };
     Some(words.into())
+}
+
+/// Returns an option of the engine with its table. Those of an optimizer are in two tables.
+fn qualified(name: &str) -> String {
+    let defaults = downpour::engine::options::defaults();
+    let mut tables = ["job", "train", "validation", "stream"].into_iter();
+    match tables.find(|table| defaults[*table].get(name).is_some()) {
+        Some(table) => format!("`{table}.{name}`"),
+        None => format!("`{name}`"),
+    }
 }

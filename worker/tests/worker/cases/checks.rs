@@ -39,7 +39,7 @@ fn unsuitable_data_is_refused_before_the_job_is_deleted() {
         assert_contains(&case.refused(&format!("{train} {data} --fresh")), expected);
     }
     assert_contains(&case.ok(&format!("{train} good.csv")).stderr, "already trained");
-    let allowed = case.ok(&format!("{train} negative.csv --allow-unlearnable"));
+    let allowed = case.ok(&format!("{train} negative.csv --set train.allow_unlearnable=true"));
     assert_contains(&allowed.stderr, "only one class");
 }
 
@@ -52,7 +52,7 @@ fn rows_beyond_the_sample_decide_the_exit_status() {
     // The sample reaches 256 tasks, and file 255 is not among them.
     (0..300).for_each(|at| case.write(&format!("parts/{at:03}.csv"), "a,y\nx,0\n"));
     let local = "psctl local --coordinators 1 --servers 1 --workers 2 -o json -- train --model lr \
-                 --shards 1 --schema schema.toml --train parts";
+        --set job.shards=1 --schema schema.toml --train parts";
     assert_contains(&case.refused(local), "none of the 300 rows is positive");
     case.write("parts/255.csv", "a,y\nx,1\n");
     let report = case.ok(&format!("{local} --test parts/000.csv")).json();

@@ -6,9 +6,10 @@ use super::{Case, assert_contains};
 
 const TRAIN: &str = "downpour-worker train --config run.toml --train day1.csv --test test.csv";
 /// The options of `run.toml` as flags.
-const FLAGS: &str = "--job early-stop --shards 4 --schema schema.toml --model deepfm --hidden 32 \
-    --batch-size 32 --epochs 60 --lr-dense 0.03 --lr-table 0.2 --eval-every 13steps --eval-data \
-    test.csv --patience 5 --train day1.csv --test test.csv";
+const FLAGS: &str = "--job early-stop --set job.shards=4 --schema schema.toml --model deepfm \
+    --set model.hidden=[32] --batch-size 32 --epochs 60 --set dense.lr=0.03 sparse.lr=0.2 \
+    validation.every=13steps data.validation=test.csv validation.patience=5 --train day1.csv \
+    --test test.csv";
 const LOCAL: &str = "psctl local --coordinators 1 --servers 1 --replicas 1";
 /// The AUC after 13 steps. Other processors may round differently.
 const BEST_AUC: f64 = 0.751_019_991_840_065_3;
@@ -33,9 +34,9 @@ fn early_stop_keeps_the_best_model_and_is_remembered() {
     case.write("no-item.csv", "click,user,price,age\n1,u5,19,48\n");
     let fresh = "downpour-worker train --config run.toml --train day2.csv --fresh";
     for (flags, expected) in [
-        ("--eval-data no-item.csv", "no column \"item\""),
+        ("--set data.validation=no-item.csv", "no column \"item\""),
         ("--test no-item.csv", "no column \"item\""),
-        ("--monitor buy.auc", "no metric \"buy.auc\""),
+        ("--set validation.monitor=buy.auc", "no metric \"buy.auc\""),
     ] {
         assert_contains(&case.refused(&format!("{fresh} {flags}")), expected);
     }
@@ -59,7 +60,8 @@ fn early_stop_keeps_the_best_model_and_is_remembered() {
     let weights = |dir: &str| std::fs::read(case.path(dir).join("dense.safetensors")).unwrap();
     assert_eq!(weights("latest"), weights("best"));
 
-    case.ok("downpour-worker train --config run.toml --train day2.csv --epochs 1 --out day2");
+    case.ok("downpour-worker train --config run.toml --train day2.csv --epochs 1 --set \
+        train.log_dir=day2");
     let next_day = &lines(&case, "day2/evaluations.jsonl")[0];
     assert_eq!((&next_day["validation"], &next_day["best"]), (&1.into(), &true.into()));
     assert!(case.path("day2/best-model/early-stop").is_dir());
@@ -83,8 +85,8 @@ fn early_stop_ends_every_worker() {
 fn early_stop_survives_a_new_cluster_and_retention() {
     let case = Case::without_cluster("early-stop");
     let train = format!(
-        "{LOCAL} --workers 1 -o json -- train {FLAGS} --checkpoint-to file://$PWD/saved \
-         --checkpoint-every 1epoch --checkpoint-keep 1"
+        "{LOCAL} --workers 1 -o json -- train {FLAGS} --checkpoints file://$PWD/saved --set \
+         job.checkpoint_every=1epoch job.keep_checkpoints=1"
     );
     assert_eq!(case.ok(&train).json()["samples"], 2400);
     let again = case.ok(&train).json();
@@ -105,7 +107,8 @@ fn stop_inside_tasks_restores_the_model_that_was_scored() {
     for part in 0..9 {
         case.write(&format!("part-{part}.csv"), &format!("{header}\n{}", rows.repeat(50)));
     }
-    let flags = FLAGS.replace("day1.csv", "part-*.csv --shuffle false --pipeline-depth 2");
+    let flags =
+        FLAGS.replace("day1.csv", "part-*.csv --set train.shuffle=false train.pipeline_depth=2");
     let report = case.ok(&format!("{LOCAL} --workers 3 -o json -- train {flags}")).json();
     assert_eq!(report["test_auc"], report["validation"]["best"]["value"]);
     assert_eq!(report["validation"]["stopped_early"], true);
@@ -117,23 +120,26 @@ fn stop_inside_tasks_restores_the_model_that_was_scored() {
 fn plateau_lowers_the_rate_from_the_next_epoch() {
     let case = Case::start("early-stop");
     case.ok(&format!(
-        "{TRAIN} --epochs 4 --eval-every 1epoch --log-every 1epoch --plateau-patience 0 \
-         --plateau-factor 0.5 --min-delta 1 --out out"
+        "{TRAIN} --epochs 4 --set validation.every=1epoch train.log_every=1epoch \
+         validation.plateau_patience=0 validation.plateau_factor=0.5 validation.min_delta=1 \
+         train.log_dir=out"
     ));
     let rate = |line: &Value| (line["clock"].as_u64().unwrap(), line["lr_table"].as_f64().unwrap());
     let rates: Vec<_> = lines(&case, "out/metrics.jsonl").iter().map(rate).collect();
     assert_eq!(rates, [(13, 0.2), (26, 0.2), (39, 0.1), (52, 0.05)]);
     assert_eq!(lines(&case, "out/evaluations.jsonl").len(), 4);
-    assert_best(&case.ok(TRAIN.replace("train --", "evaluate --").as_str()).json()["auc"]);
+    assert_best(
+        &case.ok("downpour-worker evaluate --config run.toml --data test.csv").json()["auc"],
+    );
 
-    case.ok(&format!("{TRAIN} --epochs 5 --log-every 1epoch --out plain"));
+    case.ok(&format!("{TRAIN} --epochs 5 --set train.log_every=1epoch train.log_dir=plain"));
     assert_eq!(rate(&lines(&case, "plain/metrics.jsonl")[0]).1, 0.2, "it has no plateau flags");
 }
 
 #[test]
 fn local_rejects_a_bad_worker_flag_before_it_starts() {
     let case = Case::without_cluster("early-stop");
-    let error = case.refused(&format!("{LOCAL} -- train {FLAGS} --monitor auk"));
+    let error = case.refused(&format!("{LOCAL} -- train {FLAGS} --set validation.monitor=auk"));
     assert_contains(&error, "unknown metric \"auk\"");
     assert!(!error.contains("starting"), "{error}");
 }

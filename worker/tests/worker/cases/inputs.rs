@@ -25,7 +25,7 @@ fn history_can_keep_its_newest_items() {
     assert!(oldest["auc"].as_f64().unwrap() < 0.6, "{oldest}");
 
     case.write("schema.toml", &(case.read("schema.toml") + "keep = \"last\"\n"));
-    assert_eq!(case.ok(&format!("{train} --checkpoint-to saved")).json()["auc"], 1.0);
+    assert_eq!(case.ok(&format!("{train} --checkpoints saved")).json()["auc"], 1.0);
     case.ok("psctl export history-keeps-oldest --from ./saved/ --to model");
     assert_contains(&case.read("model/features.json"), "\"last\"");
 }

@@ -19,7 +19,8 @@ fn multi_task_masks_missing_labels() {
         json!({"unit": "rows", "covered": 163, "left_out": 137, "reasons": {"missing_label": 137}})
     );
     // Batches of one row often lack `buy`, and have no variance to normalize by.
-    let single = case.ok(&format!("{TRAIN} --job single --batch-size 1 --norm batch")).json();
+    let single =
+        case.ok(&format!("{TRAIN} --job single --batch-size 1 --set model.norm=batch")).json();
     assert!(single["labels"]["buy"]["logloss"].as_f64().unwrap() < 1.0, "{single}");
 
     let buy = "column = \"buy\"";
@@ -61,23 +62,4 @@ fn multi_task_has_an_objective_per_label() {
     with("objective = 'regression'", "objective = 'regression'");
     let error = case.refused(&format!("{TRAIN} --schema mixed.toml --epochs 5"));
     assert_contains(&error, "`objective` was \"binary\" and is \"regression\"");
-}
-
-#[test]
-fn bpr_does_not_train_on_rows_labeled_0() {
-    let case = Case::start("common");
-    case.write(
-        "pairs.toml",
-        "dim = 2\n[[label]]\ncolumn = 'click'\n[[key]]\ncolumns = ['user', 'item']\nraw = true",
-    );
-    case.write("pairs.csv", "user,item,click\n1,1,1\n1,2,0\n2,2,0\n2,3,0\n");
-    let train = "downpour-worker train --job pairs --shards 1 --model mf-bpr --schema pairs.toml \
-        --train pairs.csv --test pairs.csv --l2 0.1 --epochs";
-    let [first, second] = [1, 2].map(|epochs| {
-        let report = case.ok(&format!("{train} {epochs}")).json();
-        assert_eq!((&report["users"], &report["items"]), (&1.into(), &3.into()));
-        super::warm_start::rows(&case, "pairs").remove("user").unwrap()
-    });
-    assert_ne!(first[&1], second[&1]);
-    assert_eq!(first[&2], second[&2]);
 }

@@ -4,7 +4,8 @@ use serde_json::Value;
 
 use super::{Case, assert_contains};
 
-const TRAIN: &str = "downpour-worker train --config run.toml --out out --log-every 1steps";
+const TRAIN: &str = "downpour-worker train --config run.toml --set train.log_dir=out \
+    train.log_every=1steps";
 
 /// Returns a field of the last `count` lines of `metrics.jsonl`.
 fn last(case: &Case, field: &str, count: usize) -> Vec<f64> {
@@ -28,7 +29,7 @@ fn state(case: &Case, job: &str) -> (Value, Value) {
 fn change_rate() {
     let case = Case::start("change-rate");
     case.ok(&format!("{TRAIN} --train day1.csv"));
-    let day2 = case.ok(&format!("{TRAIN} --train day2.csv --lr-table 0.01"));
+    let day2 = case.ok(&format!("{TRAIN} --train day2.csv --set sparse.lr=0.01"));
     assert_contains(&day2.stderr, "lr 0.05 → 0.01");
     assert_eq!(last(&case, "lr_table", 65), [0.01; 65]);
     assert_eq!(last(&case, "run_samples", 1), [2000.0]);
@@ -40,12 +41,13 @@ fn change_rate() {
     assert_eq!(auc(&case), before, "another optimizer keeps the weights");
     assert_contains(&case.ok("psctl events").stdout, "optimizer adagrad → adam");
 
-    let day3 = case.ok(&format!("{TRAIN} --train day1.csv --lr-table 0.01 --optimizer-dense sgd"));
+    let day3 =
+        case.ok(&format!("{TRAIN} --train day1.csv --set sparse.lr=0.01 dense.optimizer=sgd"));
     assert_contains(&day3.stderr, "optimizer adam → sgd");
     let (variables, _) = state(&case, "change-rate");
     assert_eq!(variables[0]["optimizer"], "adam(lr 0.01)", "the operator's change stays");
 
-    let done = case.ok(&format!("{TRAIN} --train day1.csv --lr-table 0.01"));
+    let done = case.ok(&format!("{TRAIN} --train day1.csv --set sparse.lr=0.01"));
     assert_contains(&done.stderr, "already trained");
     assert_contains(&done.stderr, "optimizer sgd → adam");
 }
@@ -59,15 +61,17 @@ fn rate_zero_next_day() {
     assert_contains(&day1.stderr, "(5 of 65) did not change the model");
     let before = state(&case, "rate-zero-next-day");
     let first_auc = auc(&case);
-    let error = case.refused(&format!("{TRAIN} --train day2.csv --optimizer-dense sgd"));
-    assert_contains(&error, "--restart-schedule");
+    let error = case.refused(&format!("{TRAIN} --train day2.csv --set dense.optimizer=sgd"));
+    assert_contains(&error, "`train.restart_schedule=true`");
     assert_eq!(state(&case, "rate-zero-next-day"), before);
 
-    case.ok(&format!("{TRAIN} --train day2.csv --lr-schedule constant"));
+    case.ok(&format!("{TRAIN} --train day2.csv --set sparse={{}} dense={{lr=0.01}}"));
     assert!(auc(&case) > first_auc + 0.1);
 
     // The first day has 13 steps, so it leaves one step of the schedule.
-    let almost = format!("{TRAIN} --job almost --epochs 1 --lr-steps 14 --train");
+    let almost = format!(
+        "{TRAIN} --job almost --epochs 1 --set sparse.lr_steps=14 dense.lr_steps=14 --train"
+    );
     case.ok(&format!("{almost} day1.csv"));
     assert_contains(&case.refused(&format!("{almost} day2.csv")), "almost over at step 13");
 }
@@ -77,13 +81,15 @@ fn rate_zero_next_day() {
 fn schedule_restarts_once_per_run_and_can_count_epochs() {
     let case = Case::start("rate-zero-next-day");
     case.ok(&format!("{TRAIN} --train day1.csv"));
-    let restart = format!("{TRAIN} --train day2.csv --restart-schedule");
+    let restart = format!("{TRAIN} --train day2.csv --set train.restart_schedule=true");
     assert_contains(&case.ok(&restart).stderr, "schedule starts at step 65");
     assert_eq!(last(&case, "lr_table", 65)[0], 0.05);
     assert!(!case.ok(&restart).stderr.contains("schedule starts"));
 
     for day in ["day1.csv", "day2.csv"] {
-        let run = case.ok(&format!("{TRAIN} --train {day} --lr-steps 5epochs"));
+        let run = case.ok(&format!(
+            "{TRAIN} --train {day} --set sparse.lr_steps=5epochs dense.lr_steps=5epochs"
+        ));
         assert!(!run.stderr.contains("data remains"), "{}", run.stderr);
         let rates = last(&case, "lr_table", 65);
         assert!(rates[0] == 0.05 && rates[64] < 1e-4, "{rates:?}");
@@ -95,14 +101,21 @@ fn schedule_restarts_once_per_run_and_can_count_epochs() {
 fn frozen_variables_stay_unchanged() {
     let case = Case::start("change-rate");
     let train = format!("{TRAIN} --train day1.csv");
-    assert_contains(&case.refused(&format!("{train} --freeze itme")), "no variable matches");
-    assert_contains(&case.refused(&format!("{train} --freeze *")), "every variable is frozen");
+    assert_contains(
+        &case.refused(&format!("{train} --set variables.freeze=itme")),
+        "no variable matches",
+    );
+    assert_contains(
+        &case.refused(&format!("{train} --set variables.freeze=*")),
+        "every variable is frozen",
+    );
     case.refused("psctl job describe change-rate");
 
-    case.ok(&format!("{train} --freeze user net/* --lr item=0.02"));
+    let variables = "--set variables.freeze=['user','net/*'] variables.lr.item=0.02";
+    case.ok(&format!("{train} {variables}"));
     assert_eq!([last(&case, "lr_table", 1), last(&case, "lr_dense", 1)], [[0.02], [0.0]]);
     case.ok("psctl job set change-rate --variable item --freeze");
-    let next = format!("{TRAIN} --train day2.csv --freeze user net/* --lr item=0.02");
+    let next = format!("{TRAIN} --train day2.csv {variables}");
     assert_contains(&case.refused(&next), "--unfreeze");
 }
 
@@ -110,7 +123,7 @@ fn frozen_variables_stay_unchanged() {
 #[ignore = "slow"]
 fn changes_survive_an_incremental_checkpoint() {
     let case = Case::start("change-rate");
-    let train = format!("{TRAIN} --train day1.csv --checkpoint-to file://$PWD/saved");
+    let train = format!("{TRAIN} --train day1.csv --checkpoints file://$PWD/saved");
     case.ok(&train);
     case.ok("psctl job set change-rate --optimizer rms-prop --lr 0.002");
     case.ok("psctl checkpoint create change-rate --incremental");

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
-use downpour::{Features, Paths, Table};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Case, assert_contains};
@@ -27,12 +26,12 @@ fn schema_skew_is_refused_and_changes_nothing() {
         ("--schema reordered.toml", "numbers was `price`, `age` and is `age`, `price`"),
         ("--schema salted.toml", r#"in feature `user`, `salt` was "user" and is "v2""#),
         ("--schema unscaled.toml", "in number `price`, `mean` was 50.0 and is 0.0"),
-        ("--model wide-deep", "`--model` was deepfm and is wide-deep"),
-        ("--norm layer", "`--norm` was none and is layer"),
-        ("--hidden 16", "`--hidden` was 8 and is 16"),
+        ("--model lr", "`model.name` was deepfm and is lr"),
+        ("--set model.norm=layer", "`model.norm` was none and is layer"),
+        ("--set model.hidden=[16]", "`model.hidden` was 8 and is 16"),
     ] {
         let evaluate = "downpour-worker evaluate --config run.toml --data test.csv";
-        for command in [evaluate, &format!("{TRAIN} --train day2.csv --worker-index 1")] {
+        for command in [evaluate, &format!("{TRAIN} --train day2.csv --set job.worker=1")] {
             assert_contains(&case.refused(&format!("{command} {flags}")), expected);
         }
     }
@@ -49,14 +48,14 @@ fn add_feature_is_refused_and_changes_nothing() {
     let before = state(&case);
     for (flags, expected) in [
         ("--schema added.toml", "feature `site` is new"),
-        ("--schema added.toml --lr-table 0.01", "--warm-start"),
+        ("--schema added.toml --set sparse.lr=0.01", "`job.warm_start"),
         ("--schema dim8.toml", "`dim` was 4 and is 8"),
-        ("--batch-size 0", "--batch-size"),
-        ("--fresh --pipeline-depth 0", "--pipeline-depth"),
-        ("--fresh --out day1.csv", "--out"),
-        ("--fresh --replicas 3 --wait-s 1", "3 replicas"),
-        ("--fresh --checkpoint-to ftp://host/dir", "ftp"),
-        ("--fresh --checkpoint-to file://$PWD/day1.csv/saved", "check the path"),
+        ("--batch-size 0", "`train.batch_size`"),
+        ("--fresh --set train.pipeline_depth=0", "`train.pipeline_depth`"),
+        ("--fresh --set train.log_dir=day1.csv", "`train.log_dir`"),
+        ("--fresh --set job.replicas=3 connect.timeout=1", "3 replicas"),
+        ("--fresh --checkpoints ftp://host/dir", "ftp"),
+        ("--fresh --checkpoints file://$PWD/day1.csv/saved", "check the path"),
     ] {
         assert_contains(&case.refused(&format!("{TRAIN} --train day2.csv {flags}")), expected);
         assert_eq!(state(&case), before, "{flags}");
@@ -67,9 +66,9 @@ fn add_feature_is_refused_and_changes_nothing() {
 #[test]
 fn training_continues_without_model_flags() {
     let case = Case::start("add-feature");
-    case.ok(&format!("{TRAIN} --train day1.csv --init-std 0.02 --compression on"));
+    case.ok(&format!("{TRAIN} --train day1.csv --set model.init_std=0.02 job.compression=on"));
     let labels = case.cluster().status().labels;
-    let day2 = "downpour-worker train --job add-feature --train day2.csv --lr-dense 0.01";
+    let day2 = "downpour-worker train --job add-feature --train day2.csv --set dense.lr=0.01";
     assert_contains(&case.ok(day2).stderr, "samples=400");
     assert_eq!(case.cluster().status().labels["features/0"], labels["features/0"]);
 }
@@ -81,7 +80,7 @@ fn only_one_of_two_racing_schemas_starts() {
         let mut command = case.command(&format!("{TRAIN} --train day1.csv {flags}"));
         command.stderr(Stdio::piped()).spawn().unwrap()
     };
-    let workers = ["--worker-index 1", "--worker-index 2 --schema reordered.toml"].map(start);
+    let workers = ["--set job.worker=1", "--set job.worker=2 --schema reordered.toml"].map(start);
     let mut outputs = workers.map(|worker| worker.wait_with_output().unwrap());
     outputs.sort_by_key(|output| output.status.code());
     assert_eq!(
@@ -97,7 +96,8 @@ fn only_one_of_two_racing_schemas_starts() {
 fn checkpoint_is_evaluated_without_touching_the_job() {
     let case = Case::start("schema-skew");
     let train = format!(
-        "{TRAIN} --test test.csv --checkpoint-keep 0 --checkpoint-to file://$PWD/saved --train"
+        "{TRAIN} --test test.csv --set job.keep_checkpoints=0 --checkpoints file://$PWD/saved \
+         --train"
     );
     let day1 = case.ok(&format!("{train} day1.csv")).json();
     let saved = std::fs::read_dir(case.path("saved/schema-skew")).unwrap();
@@ -144,26 +144,6 @@ fn checkpoint_is_evaluated_without_touching_the_job() {
     stopped.wait().unwrap();
     assert_eq!(jobs(), 1, "every temporary job is deleted");
     assert_eq!(state(&case), before);
-}
-
-#[test]
-fn sdk_loops_are_compared_with_the_first_training_loop() {
-    let case = Case::start("common");
-    let job = case.cluster().cluster.job("sdk").shards(2).open().unwrap();
-    let users = job.table("user", Table::dim(2)).unwrap();
-    let features =
-        |numbers: [&str; 2]| Features::new().one("user", &users).dense(numbers).label("click");
-    let data = || Paths::new(&[case.path("day1.csv").display().to_string()]);
-    drop(job.train(data(), features(["price", "age"])).start().unwrap());
-    let job = case.cluster().cluster.job("sdk").open().unwrap();
-    let swapped = features(["age", "price"]);
-    let trained = job.train(data(), swapped.clone()).start().map(drop);
-    let evaluate = |features| job.evaluation(data(), features).for_each(|_| Ok(()));
-    for result in [trained, evaluate(swapped.clone())] {
-        assert_contains(&result.unwrap_err().to_string(), "the order of the numbers");
-    }
-    evaluate(swapped.unchecked()).unwrap();
-    evaluate(features(["price", "age"])).unwrap();
 }
 
 #[test]

@@ -29,7 +29,7 @@ fn admission_keeps_only_the_regulars() {
 fn expired_rows_stay_out_of_restores_and_exports() {
     let case = growing_table("expire_after = '1run'\nprecision = 'bf16'\neviction = 'lfu'");
     for day in 1..=3 {
-        case.ok(&format!("{TRAIN} --train day{day}.csv --checkpoint-to ckpt"));
+        case.ok(&format!("{TRAIN} --train day{day}.csv --checkpoints ckpt"));
     }
     let listed = case.ok("psctl checkpoint list ckpt").stdout;
     assert_contains(&listed, "incremental");

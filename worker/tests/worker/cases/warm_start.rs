@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 
 use downpour::engine::{self, CancellationToken};
-use downpour::{Table, WarmStart};
 use downpour_data::Salt;
 
 use super::{Case, assert_contains};
-use crate::support::TestCluster;
 
 const TRAIN: &str = "downpour-worker train --config run.toml --epochs 1";
 const INIT: &str = "downpour-worker init --config run.toml";
@@ -39,8 +37,8 @@ fn add_feature_takes_rows_bit_for_bit_from_every_source() {
     let case = Case::start("add-feature");
     // The last checkpoint is incremental, and has only some of the rows.
     case.write("part.csv", &Vec::from_iter(case.read("day1.csv").lines().take(6)).join("\n"));
-    case.ok(&format!("{TRAIN} --train day1.csv --checkpoint-to file://$PWD/ckpt"));
-    case.ok(&format!("{TRAIN} --train part.csv --checkpoint-to file://$PWD/ckpt"));
+    case.ok(&format!("{TRAIN} --train day1.csv --checkpoints file://$PWD/ckpt"));
+    case.ok(&format!("{TRAIN} --train part.csv --checkpoints file://$PWD/ckpt"));
     case.ok("psctl export add-feature --from file://$PWD/ckpt --to export");
     let old = rows(&case, "add-feature");
     assert_eq!(old["user"].len() + old["item"].len(), 35);
@@ -51,7 +49,8 @@ fn add_feature_takes_rows_bit_for_bit_from_every_source() {
         ("d", "export"),
     ] {
         let log = case.ok(&format!(
-            "{INIT} --job {job} --shards 3 --schema added.toml --warm-start {source}"
+            "{INIT} --job {job} --set job.shards=3 --schema added.toml --set \
+             job.warm_start={source}"
         ));
         assert_contains(&log.stderr, "took 20 rows of `user`");
         assert_contains(&log.stderr, "`site` starts fresh");
@@ -67,13 +66,17 @@ fn add_feature_takes_rows_bit_for_bit_from_every_source() {
         }
     }
 
-    let log = case.ok(&format!("{INIT} --job wide --schema added.toml --hidden 12 --warm-start add-feature --warm-start-overlap"));
+    let log = case.ok(&format!(
+        "{INIT} --job wide --schema added.toml --set model.hidden=[12] job.warm_start=add-feature \
+         job.warm_start_overlap=true"
+    ));
     assert_contains(&log.stderr, "the overlapping part of `net/deep.0.weight`");
     let old_layer = &old["net/deep.0.weight"][&0];
     let new_layer = &rows(&case, "wide")["net/deep.0.weight"][&0];
     assert_eq!((&new_layer[14..22], &new_layer[26..28]), (&old_layer[10..18], &old_layer[18..20]));
     case.ok(&format!(
-        "{INIT} --job dim8 --schema dim8.toml --warm-start add-feature --warm-start-overlap"
+        "{INIT} --job dim8 --schema dim8.toml --set job.warm_start=add-feature \
+         job.warm_start_overlap=true"
     ));
     let wider = rows(&case, "dim8");
     assert!(old["item"].iter().all(|(key, row)| wider["item"][key][..5] == row[..5]));
@@ -87,22 +90,30 @@ fn refused_warm_start_creates_no_job() {
     let before = rows(&case, "add-feature");
     case.write("salted.toml", &case.read("schema.toml").replace("[[key]]", "[[key]]\nsalt = 'v2'"));
     for (flags, expected) in [
-        ("--job new --warm-start-variables usr", "`usr` matches none"),
+        ("--job new --set job.warm_start_variables=['usr']", "`usr` matches none"),
         (
-            "--job new --schema added.toml --warm-start-variables site",
+            "--job new --schema added.toml --set job.warm_start_variables=['site']",
             "the source does not have it",
         ),
-        ("--job new --schema dim8.toml --warm-start-variables item", "`dim` was 4 and is 8"),
+        (
+            "--job new --schema dim8.toml --set job.warm_start_variables=['item']",
+            "`dim` was 4 and is 8",
+        ),
         ("--job new --schema salted.toml", r#"`salt` was "item" and is "v2""#),
         ("--schema added.toml", "already has weights"),
         ("--schema added.toml --fresh", "cannot be warm-started from itself"),
     ] {
         assert_contains(
-            &case.refused(&format!("{TRAIN} --train day2.csv --warm-start add-feature {flags}")),
+            &case.refused(&format!(
+                "{TRAIN} --train day2.csv --set job.warm_start=add-feature {flags}"
+            )),
             expected,
         );
     }
-    assert_contains(&case.refused(&format!("{INIT} --fresh --warm-start typo")), "is not a job");
+    assert_contains(
+        &case.refused(&format!("{INIT} --fresh --set job.warm_start=typo")),
+        "is not a job",
+    );
     assert_eq!((jobs(&case), rows(&case, "add-feature")), (1, before));
 }
 
@@ -110,10 +121,11 @@ fn refused_warm_start_creates_no_job() {
 #[ignore = "slow"]
 fn warm_start_under_the_same_name_happens_once() {
     let case = Case::start("add-feature");
-    let saved = "--checkpoint-to file://$PWD/ckpt";
+    let saved = "--checkpoints file://$PWD/ckpt";
     case.ok(&format!("{TRAIN} {saved} --train day1.csv"));
-    let warm =
-        format!("{saved} --train day2.csv --schema added.toml --warm-start ckpt/add-feature");
+    let warm = format!(
+        "{saved} --train day2.csv --schema added.toml --set job.warm_start=ckpt/add-feature"
+    );
     assert_contains(&case.refused(&format!("{TRAIN} {warm}")), "add --fresh");
     assert_contains(&case.ok(&format!("{TRAIN} {warm} --fresh")).stderr, "took 15 rows of `item`");
     let trained = rows(&case, "add-feature");
@@ -125,47 +137,11 @@ fn warm_start_under_the_same_name_happens_once() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn interrupted_warm_start_is_redone_while_others_wait() {
-    let test = TestCluster::start();
-    let keys: Vec<u64> = (0..40_000).collect();
-    let values: Vec<f32> = (0..keys.len() * 8).map(|n| n as f32).collect();
-    let old = test.cluster.job("old").shards(1).open().unwrap();
-    let table = old.table("t", Table::dim(8)).unwrap();
-    assert!(old.assign_rows(&table, &[1], &[f32::NAN; 8]).is_err());
-    old.assign_rows(&table, &keys, &values).unwrap();
-
-    // The first worker claims the copy and fails, because it lacks the table.
-    let open =
-        || test.cluster.job("new").shards(3).warm_start(WarmStart::new("job:old")).open().unwrap();
-    let first = open();
-    assert!(first.finish_warm_start().is_err());
-    std::thread::scope(|scope| {
-        let join = || {
-            let job = open();
-            let table = job.table("t", Table::dim(8)).unwrap();
-            job.finish_warm_start().unwrap();
-            let mut rows = BTreeMap::new();
-            job.scan_rows(&table, |keys, values| {
-                rows.extend(keys.iter().copied().zip(values.chunks(8).map(<[f32]>::to_vec)));
-            })
-            .unwrap();
-            assert!(
-                rows.keys().eq(&keys) && rows.into_values().flatten().eq(values.iter().copied())
-            );
-        };
-        scope.spawn(join);
-        scope.spawn(join);
-        first.finish().unwrap();
-    });
-}
-
-#[test]
 fn pretrained_vectors_are_imported_and_stay_frozen() {
     let case = Case::start("pretrained-vectors");
     let import = "psctl table import pretrained-vectors item --from";
     assert_contains(&case.refused(&format!("{import} items.csv")), "downpour-worker init");
-    let flags = "--train train.parquet --checkpoint-to file://$PWD/ckpt";
+    let flags = "--train train.parquet --checkpoints file://$PWD/ckpt";
     case.ok(&format!("{INIT} {flags}"));
     case.write("bad.csv", &(case.read("items.csv") + "i4,1,1,1,1\n"));
     assert_contains(

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use downpour_model::Kind;
 use downpour_model::compare::InputKind::{Feature, Label, Number};
 use downpour_model::compare::{Input, InputKind, Resolved};
 
@@ -26,8 +25,7 @@ struct Span<'a> {
 impl Model<'_> {
     /// Returns true if it is known which weights belong to which inputs and labels.
     pub(super) fn has_known_layout(&self) -> bool {
-        !self.inputs.is_empty()
-            && matches!(self.spec.kind(), Some(Kind::Logistic | Kind::DeepFm | Kind::WideDeep))
+        !self.inputs.is_empty() && self.spec.kind().is_some()
     }
 
     /// Returns true if both models have a label with the same name and settings.

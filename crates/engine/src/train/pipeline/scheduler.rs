@@ -55,7 +55,6 @@ pub(super) struct Plan {
 /// Tracks each batch from the reader until its push is applied.
 #[derive(Default)]
 pub(super) struct Scheduler {
-    in_order: bool,
     /// Checkpoint barriers fall between steps rather than between tasks.
     step_barriers: bool,
     /// The clock of the next step.
@@ -90,9 +89,8 @@ pub(super) struct Scheduler {
 }
 
 impl Scheduler {
-    pub(super) fn new(in_order: bool, step_barriers: bool, clock: u64) -> Self {
+    pub(super) fn new(step_barriers: bool, clock: u64) -> Self {
         Self {
-            in_order,
             step_barriers,
             clock,
             number: clock,
@@ -123,7 +121,7 @@ impl Scheduler {
         let quiescent = self.pulls + self.pushes + now.lookups == 0;
         let depth = if self.rounds { 1 } else { now.depth };
         let has_room = self.open() < depth;
-        let has_capacity = more_batches && has_room && (quiescent || !self.in_order);
+        let has_capacity = more_batches && has_room;
         let blocked = has_capacity && (now.job_paused || now.at_barrier);
         if std::mem::replace(&mut self.was_blocked, blocked) != blocked {
             let clock = self.clock;
@@ -139,9 +137,7 @@ impl Scheduler {
             }
         }
         let pull = has_capacity && !blocked && (now.busy || !self.step_barriers);
-        // While no more batches are pulled, open steps must still finish, also in in-order mode.
-        let in_turn = !self.in_order || (quiescent && (!pull || self.paused));
-        let poll_commands = !self.commands_closed && !self.open_steps.is_empty() && in_turn;
+        let poll_commands = !self.commands_closed && !self.open_steps.is_empty();
         let idle = (blocked || starved) && drained;
         if blocked || (idle && !now.ignores_clocks) {
             // An earlier grant may be invalid by the time the job resumes.

@@ -11,6 +11,7 @@ use axum::body::Bytes;
 use axum::http::HeaderMap;
 use downpour_client::Coordinators;
 use downpour_engine::batch::TableGradient;
+use downpour_engine::options::{JobOptions, TrainOptions};
 use downpour_engine::{
     CancellationToken, Cluster, Features, Job, OnNonFinite, Paths, Table, TableHandle, Transport,
 };
@@ -28,6 +29,8 @@ use opentelemetry_proto::tonic::trace::v1 as otlp;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tonic::transport::server::{Server, TcpIncoming};
+
+use crate::support::{unshuffled, with_shards};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -189,7 +192,8 @@ fn collect(
 
 /// Trains three pipelined steps of two rows each, and then two steps of a manual loop.
 fn train(cluster: &Cluster, name: &str, transport: Transport) -> Result<(Job, TableHandle)> {
-    let job = cluster.job(name).shards(3).replicas(2).transport(transport);
+    let options = JobOptions { replicas: Some(2), ..with_shards(3) };
+    let job = cluster.job(name).options(&options)?.transport(transport);
     let job = job.worker_name("trainer").open()?;
     let users = job.table("user", Table::dim(1))?;
     // Wait until every shard is served, so that no step is retried.
@@ -200,7 +204,8 @@ fn train(cluster: &Cluster, name: &str, transport: Transport) -> Result<(Job, Ta
     let features = Features::new().one("user", &users).label("click");
     let gradient =
         |keys| vec![TableGradient { table: users.clone(), keys, gradient: vec![1.0; 2] }];
-    let mut steps = job.train(data, features).batch_size(2).pipeline_depth(2).start()?;
+    let options = TrainOptions { pipeline_depth: Some(2), ..unshuffled(2) };
+    let mut steps = job.train(data, features).options(&options)?.start()?;
     while let Some(mut step) = steps.next()? {
         let keys = step.rows.remove(0).keys;
         step.push(0.5, gradient(keys), Vec::new())?;

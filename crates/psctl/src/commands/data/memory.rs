@@ -75,9 +75,7 @@ pub(super) struct Options {
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Model {
     Lr,
-    WideDeep,
     Deepfm,
-    MfBpr,
 }
 
 /// The expected size of a job once it has trained on all rows.
@@ -202,8 +200,8 @@ impl Options {
     fn row_dim(&self, dim: u32) -> u32 {
         match self.model {
             Some(Model::Lr) => 1,
-            Some(Model::WideDeep | Model::Deepfm) => dim + 1,
-            Some(Model::MfBpr) | None => dim,
+            Some(Model::Deepfm) => dim + 1,
+            None => dim,
         }
     }
 
@@ -221,9 +219,7 @@ impl Options {
         let layers: u64 = widths.windows(2).map(|layer| (layer[0] + 1) * layer[1]).sum();
         match model {
             Model::Lr => numbers + 1,
-            Model::WideDeep => layers,
             Model::Deepfm => layers + numbers * labels,
-            Model::MfBpr => 0,
         }
     }
 }

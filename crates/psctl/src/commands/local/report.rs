@@ -17,7 +17,7 @@ use super::{Args, display, metrics};
 use crate::output::{self, Format, count, plural};
 
 const DISCARDED: &str =
-    "no, the model was discarded; to keep it, add --checkpoint-to model after `train`";
+    "no, the model was discarded; to keep it, add --checkpoints model after `train`";
 
 /// The report of a training run. The field names are the `-o json` output and must stay stable.
 #[derive(Debug, Serialize)]

@@ -2,17 +2,15 @@
 //! across servers.
 
 use std::fmt::Write as _;
-use std::process::Command;
 
-use downpour_local::testing::run;
+use downpour_engine::{Features, Paths, Table};
 
-use crate::support::TestCluster;
+use crate::support::{TestCluster, ones};
 
 #[test]
 #[ignore = "slow"]
 fn shard_rows_equal_distinct_keys_and_are_balanced() {
     let cluster = TestCluster::start();
-    let coordinators = cluster.processes.coordinator_addresses();
     let users = 20_000;
     let items = 5_000;
     let mut text = String::from("user,item,click\n");
@@ -20,12 +18,15 @@ fn shard_rows_equal_distinct_keys_and_are_balanced() {
         writeln!(text, "{i},{},{}", i % items, i % 2).unwrap();
     }
     let data = cluster.file("train.csv", &text);
-    let columns =
-        "[[key]]\ncolumn = 'user'\n[[key]]\ncolumn = 'item'\n[[label]]\ncolumn = 'click'\n";
-    let schema = cluster.file("schema.toml", &format!("dim = 2\n{columns}"));
-    let train = ["train", "--coordinators", &coordinators, "--job", "size", "--model", "lr"];
-    let mut worker = Command::new(env!("CARGO_BIN_EXE_downpour-worker"));
-    run(worker.args(train).args(["--schema", &schema, "--train", &data])).success();
+    let job = cluster.cluster.job("size").open().unwrap();
+    let [user, item] = ["user", "item"].map(|name| job.table(name, Table::dim(1)).unwrap());
+    let features = Features::new().one("user", &user).one("item", &item).label("click");
+    let mut steps = job.train(Paths::new([data]), features).start().unwrap();
+    while let Some(mut step) = steps.next().unwrap() {
+        let mut gradients = ones(&mut step);
+        gradients.extend(ones(&mut step));
+        step.push(None, gradients, Vec::new()).unwrap();
+    }
 
     // Servers report their rows every few seconds.
     assert_eq!(cluster.rows("size", users + items), users + items);

@@ -9,14 +9,13 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
 
-use downpour::{Cluster, Features, Init, Job, Paths, Sgd, Steps, Table, TableHandle};
 use downpour_core::id::JobId;
 use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_engine::options::TrainOptions;
+use downpour_engine::{OnNonFinite, Sgd, Steps};
 use downpour_local::testing::wait_until;
-use tch::nn::VarStore;
-use tch::{Device, Kind, Tensor};
 
-use crate::support::{TestCluster, floats, wait};
+use crate::support::{Counts, TestCluster, connect, ones, push_ones, unshuffled, wait};
 
 const JOB: &str = "clocks";
 const SYNC: Mode = Mode::Sync { backup_workers: 0 };
@@ -28,56 +27,31 @@ impl TestCluster {
     }
 
     /// Creates a job with the given consistency, and opens a session that does not train.
-    fn job_in(&self, consistency: &Consistency) -> (Job, TableHandle) {
-        let opened = open(&self.cluster);
+    fn job_in(&self, consistency: &Consistency) -> Counts {
+        let counts = Counts::open(&self.cluster, JOB);
         wait(self.coordinators().set_consistency(self.job_id(), consistency)).unwrap();
-        opened
+        counts
     }
 
-    /// Writes `files` files of `rows` rows each, with consecutive keys from 0. Each file is one
-    /// task.
-    fn tasks(&self, files: u64, rows: u64) -> String {
-        let dir = self.path("samples");
-        std::fs::create_dir_all(&dir).unwrap();
-        for file in 0..files {
-            let rows: String =
-                (file * rows..(file + 1) * rows).map(|row| format!("{row},0\n")).collect();
-            std::fs::write(dir.join(format!("{file:05}.csv")), format!("row,y\n{rows}")).unwrap();
-        }
-        dir.display().to_string()
+    /// Joins the job over a new connection.
+    fn worker(&self) -> Counts {
+        Counts::open(&connect(&self.processes), JOB)
     }
-}
-
-fn open(cluster: &Cluster) -> (Job, TableHandle) {
-    let job = cluster.job(JOB).shards(4).open().unwrap();
-    let table = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Zeros);
-    let table = job.table("count", table).unwrap();
-    (job, table)
-}
-
-fn features(table: &TableHandle) -> Features {
-    Features::new().one("row", table).raw().label("y")
 }
 
 /// Trains on tasks from the task queue until none remain.
 fn train_shared(cluster: &TestCluster, data: &str, depth: usize, epochs: u64) {
-    let cluster = Cluster::connect(&cluster.processes.coordinator_addresses()).unwrap();
-    let (job, table) = open(&cluster);
-    let steps = job.train(Paths::new([data]), features(&table)).batch_size(8).pipeline_depth(depth);
-    train(&mut steps.shuffle(false).epochs(epochs).dynamic_sharding().start().unwrap());
-    job.finish().unwrap();
+    let worker = cluster.worker();
+    worker.train(data, &TrainOptions { epochs, pipeline_depth: Some(depth), ..unshuffled(8) });
+    worker.finish();
 }
 
-fn train(steps: &mut Steps) {
-    while let Some(step) = steps.next().unwrap() {
-        let loss = step.embedding("row").sum(Kind::Float);
-        step.backward(&loss).unwrap().push().unwrap();
-    }
-}
-
-/// Returns the value of every row, indexed by key.
-fn values(job: &Job, table: &TableHandle, rows: u64) -> Vec<f32> {
-    floats(&job.rows(table, &(0..rows).collect::<Vec<_>>()).unwrap())
+/// Starts a loop on batches with these keys, so that the test decides what each worker trains.
+fn start_on(worker: &Counts, batches: impl Iterator<Item = Vec<u64>>, depth: usize) -> Steps {
+    let tables = std::slice::from_ref(&worker.table);
+    let (feed, steps) = worker.job.fed_loop(tables, Some(depth), OnNonFinite::Stop).unwrap();
+    batches.for_each(|keys| feed.send(vec![keys]));
+    steps
 }
 
 /// Checks that a fast worker reaches its maximum lead over a slow one and never exceeds it.
@@ -87,21 +61,16 @@ fn check_bounded_lead(depth: usize) {
     // requests its grant.
     const LEAST: u64 = 2;
     let cluster = TestCluster::start();
-    let (job, table) = cluster.job_in(&Consistency::all(SSP));
-    let data = cluster.tasks(STEPS, 1);
+    let counts = cluster.job_in(&Consistency::all(SSP));
     let most = 1 + depth as u64;
     let fast = AtomicU64::new(0);
     let slow = AtomicU64::new(0);
     let joined = Barrier::new(2);
-    let steps = |job: &Job, table: &TableHandle| {
-        let steps = job.train(Paths::new([&data]), features(table));
-        steps.batch_size(1).pipeline_depth(depth).start().unwrap()
-    };
+    let steps = |worker: &Counts| start_on(worker, (0..STEPS).map(|key| vec![key]), depth);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let own = Cluster::connect(&cluster.processes.coordinator_addresses()).unwrap();
-            let (job, table) = open(&own);
-            let mut steps = steps(&job, &table);
+            let counts = cluster.worker();
+            let mut steps = steps(&counts);
             let mut step = steps.next().unwrap();
             joined.wait();
             while let Some(one) = step {
@@ -110,15 +79,14 @@ fn check_bounded_lead(depth: usize) {
                     fast.load(Ordering::SeqCst) >= STEPS.min(done + LEAST)
                 });
                 slow.fetch_add(1, Ordering::SeqCst);
-                let loss = one.embedding("row").sum(Kind::Float);
-                one.backward(&loss).unwrap().push().unwrap();
+                push_ones(one);
                 step = steps.next().unwrap();
             }
             drop(steps);
-            job.finish().unwrap();
+            counts.finish();
         });
         joined.wait();
-        let mut steps = steps(&job, &table);
+        let mut steps = steps(&counts);
         while let Some(step) = steps.next().unwrap() {
             let at = fast.fetch_add(1, Ordering::SeqCst) + 1;
             let done = slow.load(Ordering::SeqCst);
@@ -126,12 +94,11 @@ fn check_bounded_lead(depth: usize) {
                 at <= done + most,
                 "step {at} started when the other worker had finished {done}"
             );
-            let loss = step.embedding("row").sum(Kind::Float);
-            step.backward(&loss).unwrap().push().unwrap();
+            push_ones(step);
         }
     });
-    assert_eq!(values(&job, &table, STEPS), [-2.0; STEPS as usize]);
-    job.finish().unwrap();
+    assert_eq!(counts.values(0..STEPS), [-2.0; STEPS as usize]);
+    counts.finish();
 }
 
 #[test]
@@ -148,40 +115,33 @@ fn deeper_pipeline_adds_to_the_ssp_bound() {
 /// the first worker's row, the shared row and the dense weight.
 fn train_in_lockstep(consistency: &Consistency, steps: u64) -> [f32; 3] {
     let cluster = TestCluster::start();
-    let (job, table) = cluster.job_in(consistency);
+    let counts = cluster.job_in(consistency);
     let joined = Barrier::new(2);
+    let shapes = [("weight".to_owned(), vec![1])];
     let trained = |own: u64| {
-        let connection = Cluster::connect(&cluster.processes.coordinator_addresses()).unwrap();
-        let (job, table) = open(&connection);
-        let vars = VarStore::new(Device::Cpu);
-        let number = vars.root().zeros("w", &[1]);
-        job.dense("net", &vars, Sgd::lr(1.0)).unwrap();
-        let rows = format!("{own},0\n9,0\n").repeat(steps as usize);
-        let data = cluster.file(&format!("{own}.csv"), &format!("row,y\n{rows}"));
-        let loop_ = job.train(Paths::new([data]), features(&table));
-        let mut loop_ = loop_.batch_size(2).shuffle(false).pipeline_depth(2).start().unwrap();
-        let mut step = loop_.next().unwrap();
+        let worker = cluster.worker();
+        let weight = worker.job.dense(&shapes, &[&[0.0]], Sgd::lr(1.0)).unwrap()[0].0;
+        let mut own_steps = start_on(&worker, (0..steps).map(|_| vec![own, 9]), 2);
+        let mut step = own_steps.next().unwrap();
         // Both workers must join before the first round ends.
         joined.wait();
-        while let Some(one) = step {
-            let loss = one.embedding("row").sum(Kind::Float) + number.sum(Kind::Float);
-            one.backward(&loss).unwrap().push().unwrap();
-            step = loop_.next().unwrap();
+        while let Some(mut one) = step {
+            let gradients = ones(&mut one);
+            one.push(None, gradients, vec![(weight, vec![1.0])]).unwrap();
+            step = own_steps.next().unwrap();
         }
-        drop(loop_);
-        job.finish().unwrap();
+        drop(own_steps);
+        worker.finish();
     };
     std::thread::scope(|scope| {
         scope.spawn(|| trained(1));
         trained(2);
     });
-    let rows = floats(&job.rows(&table, &[1, 2, 9]).unwrap());
+    let rows = counts.values([1, 2, 9]);
     assert_eq!(rows[0].to_bits(), rows[1].to_bits());
-    let vars = VarStore::new(Device::Cpu);
-    let number: Tensor = vars.root().zeros("w", &[1]);
-    job.existing_dense("net", &vars).unwrap();
-    job.finish().unwrap();
-    [rows[0], rows[2], floats(&number)[0]]
+    let weight = counts.job.existing_dense(&shapes).unwrap()[0].1[0];
+    counts.finish();
+    [rows[0], rows[2], weight]
 }
 
 #[test]
@@ -198,7 +158,7 @@ fn hybrid_mode_averages_dense_but_not_sparse_gradients() {
 /// of an epoch.
 fn check_epochs_end(consistency: &Consistency, depth: usize) {
     let cluster = TestCluster::start();
-    let (job, table) = cluster.job_in(consistency);
+    let counts = cluster.job_in(consistency);
     let files = 10;
     let epochs = 2;
     let data = cluster.tasks(files, 20);
@@ -209,11 +169,11 @@ fn check_epochs_end(consistency: &Consistency, depth: usize) {
     });
     assert_eq!(cluster.tasks_done(), files * epochs);
     // Each row is trained once per epoch, either alone or as part of a mean.
-    for (key, value) in values(&job, &table, files * 20).into_iter().enumerate() {
+    for (key, value) in counts.values(0..files * 20).into_iter().enumerate() {
         let once = -2.001..-2.0 / 3.001;
         assert!(once.contains(&value), "row {key} is {value}");
     }
-    job.finish().unwrap();
+    counts.finish();
 }
 
 #[test]
@@ -234,7 +194,7 @@ fn dropped_contribution_is_retrained_before_task_is_done() {
 #[test]
 fn modes_change_while_workers_train() {
     let cluster = TestCluster::start();
-    let (job, table) = cluster.job_in(&Consistency::default());
+    let counts = cluster.job_in(&Consistency::default());
     let files = 60;
     let data = cluster.tasks(files, 16);
     std::thread::scope(|scope| {
@@ -254,20 +214,18 @@ fn modes_change_while_workers_train() {
         }
     });
     assert_eq!(cluster.tasks_done(), files * 2);
-    let values = values(&job, &table, files * 16);
+    let values = counts.values(0..files * 16);
     assert!(values.iter().all(|value| (-2.0..=-1.0).contains(value)), "{values:?}");
-    job.finish().unwrap();
+    counts.finish();
 }
 
 #[test]
 fn abandoned_loop_does_not_block_others_and_pause_resumes() {
     let cluster = TestCluster::start();
-    let (job, table) = cluster.job_in(&Consistency::all(SYNC));
+    let counts = cluster.job_in(&Consistency::all(SYNC));
     let data = cluster.tasks(40, 1);
     // This worker abandons its loop but keeps its session open.
-    let steps =
-        || job.train(Paths::new([&data]), features(&table)).batch_size(1).pipeline_depth(2).start();
-    let mut left = steps().unwrap();
+    let mut left = start_on(&counts, (0..40).map(|key| vec![key]), 2);
     let step = left.next().unwrap().expect("a step");
     std::thread::scope(|scope| {
         let other = scope.spawn(|| train_shared(&cluster, &data, 1, 1));
@@ -278,5 +236,5 @@ fn abandoned_loop_does_not_block_others_and_pause_resumes() {
         wait(cluster.coordinators().pause_job(cluster.job_id(), false)).unwrap();
         wait_until("the other worker finishes", || other.is_finished());
     });
-    job.finish().unwrap();
+    counts.finish();
 }

@@ -4,22 +4,23 @@
 //! Each sample has a row that counts how often it was trained. The row starts at zero and uses SGD
 //! with learning rate 1 and a constant gradient of 1.
 
+use std::io::Read as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour::{Cluster, Features, Init, Job, Paths, Sgd, Table, TableHandle};
 use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::id::JobId;
 use downpour_data::{BatchReader, Dataset, Part, Split};
+use downpour_engine::options::TrainOptions;
+use downpour_engine::{CancellationToken, Cluster};
 use downpour_local::testing::{wait_for, wait_until};
-use tch::Kind;
 
-use crate::support::{TestCluster, floats, wait};
+use crate::support::{Counts, TestCluster, push_ones, unshuffled, wait};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 const BATCH: usize = 8;
@@ -41,31 +42,15 @@ impl Data {
     }
 
     fn write(self, cluster: &TestCluster) -> String {
-        let dir = cluster.path("samples");
-        std::fs::create_dir_all(&dir).unwrap();
-        for file in 0..self.files {
-            let first = file * self.rows_per_file;
-            let rows: String =
-                (first..first + self.rows_per_file).map(|row| format!("{row},0\n")).collect();
-            std::fs::write(dir.join(format!("{file:05}.csv")), format!("row,y\n{rows}")).unwrap();
-        }
-        dir.display().to_string()
+        cluster.tasks(self.files.into(), self.rows_per_file.into())
     }
 
     /// Returns how often each sample was trained, grouped by task index.
-    fn counts(self, job: &Job, table: &TableHandle) -> Vec<Vec<u32>> {
-        let keys: Vec<u64> = (0..self.rows()).collect();
-        let rows = floats(&job.rows(table, &keys).unwrap());
+    fn counts(self, job: &Counts) -> Vec<Vec<u32>> {
+        let rows = job.values(0..self.rows());
         let counts: Vec<u32> = rows.iter().map(|value| (-value) as u32).collect();
         counts.chunks(self.rows_per_file as usize).map(<[u32]>::to_vec).collect()
     }
-}
-
-fn join(cluster: &Cluster, name: &str) -> (Job, TableHandle) {
-    let job = cluster.job(name).shards(4).open().unwrap();
-    let table = Table::dim(1).optimizer(Sgd::lr(1.0)).init(Init::Zeros);
-    let table = job.table("count", table).unwrap();
-    (job, table)
 }
 
 /// The entry point of worker subprocesses. Does nothing when run as an ordinary test.
@@ -75,25 +60,17 @@ fn worker_process() {
     let [coordinators, job, data, epochs] = arguments.split(' ').collect::<Vec<_>>()[..] else {
         panic!("{arguments}");
     };
-    let cluster = Cluster::connect(coordinators).unwrap();
-    let (job, table) = join(&cluster, job);
-    let features = Features::new().one("row", &table).raw().label("y");
-    let mut steps = job
-        .train(Paths::new([data]), features)
-        .batch_size(BATCH)
-        .pipeline_depth(2)
-        .shuffle(false)
-        .epochs(epochs.parse().unwrap())
-        .dynamic_sharding()
-        .start()
-        .unwrap();
-    while let Some(step) = steps.next().unwrap() {
-        let loss = step.embedding("row").sum(Kind::Float);
-        step.backward(&loss).unwrap().push().unwrap();
-    }
-    steps.finish().unwrap();
-    drop(steps);
-    job.finish().unwrap();
+    let stop = CancellationToken::new();
+    let cluster = Cluster::connect(coordinators, stop.clone()).unwrap();
+    // The engine handles no signals, so the end of the input stands for SIGTERM.
+    std::thread::spawn(move || {
+        _ = std::io::stdin().read(&mut [0]);
+        stop.cancel();
+    });
+    let job = Counts::open(&cluster, job);
+    let epochs = epochs.parse().unwrap();
+    job.train(data, &TrainOptions { epochs, pipeline_depth: Some(2), ..unshuffled(BATCH) });
+    job.finish();
 }
 
 struct Worker(Child);
@@ -104,7 +81,7 @@ impl Worker {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["elastic::worker_process", "--exact", "--nocapture"]);
         command.env(WORKER, format!("{coordinators} {job} {data} {epochs}"));
-        Self(command.stdout(Stdio::null()).spawn().unwrap())
+        Self(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap())
     }
 
     fn kill(&mut self) {
@@ -112,9 +89,8 @@ impl Worker {
         self.0.wait().unwrap();
     }
 
-    fn ask_to_stop(&self) {
-        let pid = self.0.id().to_string();
-        assert!(Command::new("kill").args(["-TERM", &pid]).status().unwrap().success());
+    fn ask_to_stop(&mut self) {
+        self.0.stdin = None;
     }
 
     fn wait_success(&mut self) {
@@ -159,11 +135,11 @@ fn killed_and_joined(data: Data, epochs: u64, seed: u64) {
     }
     workers.iter_mut().for_each(Worker::wait_success);
     assert_eq!(cluster.tasks_done(), all, "every task of every epoch is completed exactly once");
-    let (job, table) = join(&cluster.cluster, JOB);
-    for (task, counts) in data.counts(&job, &table).iter().enumerate() {
+    let job = Counts::open(&cluster.cluster, JOB);
+    for (task, counts) in data.counts(&job).iter().enumerate() {
         assert!(counts.iter().all(|&count| u64::from(count) == epochs), "task {task}: {counts:?}");
     }
-    job.finish().unwrap();
+    job.finish();
 }
 
 #[test]
@@ -190,8 +166,8 @@ fn samples_train_once_and_stopped_worker_releases_tasks() {
     let mut joins = Worker::start(&cluster, JOB, &dir, 2);
     first.iter_mut().for_each(Worker::wait_success);
     joins.wait_success();
-    let (job, table) = join(&cluster.cluster, JOB);
-    assert!(data.counts(&job, &table).iter().flatten().all(|count| *count == 2));
+    let job = Counts::open(&cluster.cluster, JOB);
+    assert!(data.counts(&job).iter().flatten().all(|count| *count == 2));
 
     // Run two more epochs. A stopped worker releases its tasks, and another one continues.
     let mut leaves = Worker::start(&cluster, JOB, &dir, 4);
@@ -201,9 +177,9 @@ fn samples_train_once_and_stopped_worker_releases_tasks() {
     let task_queue = cluster.status().task_queue.unwrap();
     assert_eq!(task_queue.leased, 0, "{task_queue:?}");
     Worker::start(&cluster, JOB, &dir, 4).wait_success();
-    assert!(data.counts(&job, &table).iter().flatten().all(|count| *count == 4));
+    assert!(data.counts(&job).iter().flatten().all(|count| *count == 4));
     assert_eq!(cluster.tasks_done(), 240);
-    job.finish().unwrap();
+    job.finish();
 }
 
 #[test]
@@ -229,19 +205,19 @@ fn checkpoint_under_load_retrains_only_in_flight_tasks() {
     );
 
     let restored = cluster.psctl(&format!("checkpoint restore {uri} {JOB} --as again"));
-    let (job, table) = join(&cluster.cluster, "again");
+    let job = Counts::open(&cluster.cluster, "again");
     let parts = task_queue.to_parts();
-    let counts = data.counts(&job, &table);
+    let counts = data.counts(&job);
     for position in 0..parts.next {
         let done = !parts.returned.contains(&position);
         let task = &counts[position as usize];
         assert!(!done || task.iter().all(|count| *count == 1), "{position}: {task:?}, {restored}");
     }
     Worker::start(&cluster, "again", &dir, 1).wait_success();
-    let counts = data.counts(&job, &table);
+    let counts = data.counts(&job);
     // The shards' files may have later steps than the queue, which their marks then drop.
     assert!(counts.iter().flatten().all(|count| *count == 1), "{counts:?}");
-    job.finish().unwrap();
+    job.finish();
 }
 
 #[test]
@@ -273,10 +249,10 @@ fn repeated_cluster_loss_applies_each_sample_once() {
     }
     start(&cluster).iter_mut().for_each(Worker::wait_success);
     assert_eq!(cluster.tasks_done(), u64::from(data.files));
-    let (job, table) = join(&cluster.cluster, JOB);
-    let counts = data.counts(&job, &table);
+    let job = Counts::open(&cluster.cluster, JOB);
+    let counts = data.counts(&job);
     assert!(counts.iter().flatten().all(|&count| count == 1), "{counts:?}");
-    job.finish().unwrap();
+    job.finish();
 }
 
 #[test]
@@ -286,10 +262,10 @@ fn barrier_checkpoint_contains_exactly_the_done_tasks() {
         let data = Data { files: 120, rows_per_file: 40 };
         let cluster = cluster();
         let dir = data.write(&cluster);
-        let (job, _) = join(&cluster.cluster, JOB);
+        let job = Counts::open(&cluster.cluster, JOB);
         let set = cluster.psctl(&format!("job set-consistency {JOB} {mode}"));
         assert!(set.is_object(), "{set}");
-        job.finish().unwrap();
+        job.finish();
         let mut workers: Vec<Worker> =
             (0..3).map(|_| Worker::start(&cluster, JOB, &dir, 1)).collect();
         cluster.wait_for_tasks(30);
@@ -306,12 +282,11 @@ fn barrier_checkpoint_contains_exactly_the_done_tasks() {
         );
 
         cluster.psctl(&format!("checkpoint restore {uri} {JOB} --as again"));
-        let (job, table) = join(&cluster.cluster, "again");
+        let job = Counts::open(&cluster.cluster, "again");
         let parts = task_queue.to_parts();
         // In rounds a sample contributes a fraction, because its gradient is divided by the number
         // of participants.
-        let keys: Vec<u64> = (0..data.rows()).collect();
-        let trained = || floats(&job.rows(&table, &keys).unwrap());
+        let trained = || job.values(0..data.rows());
         let once = |count: &f32| (-1.0..0.0).contains(count);
         let rows = data.rows_per_file as usize;
         let counts = trained();
@@ -324,7 +299,7 @@ fn barrier_checkpoint_contains_exactly_the_done_tasks() {
         Worker::start(&cluster, "again", &dir, 1).wait_success();
         let counts = trained();
         assert!(counts.iter().all(once), "{mode}: {counts:?}");
-        job.finish().unwrap();
+        job.finish();
     }
 }
 
@@ -338,10 +313,10 @@ fn manifest(dir: &Path) -> Manifest {
 fn server_started_for_a_job_exits_with_it() {
     let wait = ["--for-job", JOB, "--for-job-wait-ms", "300"];
     let mut cluster = TestCluster::start_with(1, &wait);
-    let (other, _) = join(&cluster.cluster, "other");
-    let (job, _) = join(&cluster.cluster, JOB);
-    job.finish().unwrap();
-    other.finish().unwrap();
+    let other = Counts::open(&cluster.cluster, "other");
+    let job = Counts::open(&cluster.cluster, JOB);
+    job.finish();
+    other.finish();
     for (name, over) in [(JOB, false), ("other", true)] {
         cluster.psctl(&format!("job delete {name} --yes"));
         let gone = cluster.psctl("job list");
@@ -360,12 +335,8 @@ fn failed_loop_leaves_tasks_undone_and_can_restart() {
     let cluster = TestCluster::start();
     let data = Data { files: 6, rows_per_file: BATCH as u32 };
     let files = data.write(&cluster);
-    let (job, table) = join(&cluster.cluster, JOB);
-    let start = || {
-        let features = Features::new().one("row", &table).raw().label("y");
-        let steps = job.train(Paths::new([&files]), features).batch_size(BATCH).shuffle(false);
-        steps.dynamic_sharding().start().unwrap()
-    };
+    let job = Counts::open(&cluster.cluster, JOB);
+    let start = || job.start(&files, &unshuffled(BATCH));
     // Simulate an error between `next` and `push`, in the only step of a task.
     let mut steps = start();
     let step = steps.next().unwrap();
@@ -377,14 +348,13 @@ fn failed_loop_leaves_tasks_undone_and_can_restart() {
     // A new loop continues from the old one, including its request sequence numbers.
     let mut steps = start();
     while let Some(step) = steps.next().unwrap() {
-        let loss = step.embedding("row").sum(Kind::Float);
-        step.backward(&loss).unwrap().push().unwrap();
+        push_ones(step);
     }
     steps.finish().unwrap();
-    for (task, counts) in data.counts(&job, &table).into_iter().enumerate() {
+    for (task, counts) in data.counts(&job).into_iter().enumerate() {
         assert!(counts.iter().all(|&count| count == 1), "task {task}: {counts:?}");
     }
-    job.finish().unwrap();
+    job.finish();
 }
 
 #[test]
@@ -392,22 +362,19 @@ fn fully_trained_task_is_done_even_if_loop_is_dropped() {
     let cluster = TestCluster::start();
     let data = Data { files: 4, rows_per_file: BATCH as u32 };
     let files = data.write(&cluster);
-    let (job, table) = join(&cluster.cluster, JOB);
+    let job = Counts::open(&cluster.cluster, JOB);
     // Each loop trains one single-step task and is dropped without waiting for the push.
     for done in 1..=u64::from(data.files) {
-        let features = Features::new().one("row", &table).raw().label("y");
-        let steps = job.train(Paths::new([&files]), features).batch_size(BATCH).shuffle(false);
-        let mut steps = steps.dynamic_sharding().start().unwrap();
+        let mut steps = job.start(&files, &unshuffled(BATCH));
         let step = steps.next().unwrap().expect("a task is left");
-        let loss = step.embedding("row").sum(Kind::Float);
-        step.backward(&loss).unwrap().push().unwrap();
+        push_ones(step);
         drop(steps);
         assert_eq!(cluster.tasks_done(), done);
     }
-    for (task, counts) in data.counts(&job, &table).into_iter().enumerate() {
+    for (task, counts) in data.counts(&job).into_iter().enumerate() {
         assert!(counts.iter().all(|&count| count == 1), "task {task}: {counts:?}");
     }
-    job.finish().unwrap();
+    job.finish();
 }
 
 /// A dataset whose splits panic when the reader opens them.
@@ -428,19 +395,18 @@ impl Dataset for PanickingDataset {
 #[test]
 fn dataset_panic_is_not_mistaken_for_end_of_data() {
     let cluster = TestCluster::start();
-    let (job, table) = join(&cluster.cluster, JOB);
+    let job = Counts::open(&cluster.cluster, JOB);
     let start = |names: [&str; 2]| {
         let split = |file: &str| Split { file: file.into(), part: Part::Whole, rows: None };
         let dataset: Arc<dyn Dataset> = Arc::new(PanickingDataset(names.map(split).into()));
-        let features = Features::new().one("row", &table).raw().label("y");
-        job.train(dataset, features).dynamic_sharding().start()
+        job.job.train(dataset, job.features()).start()
     };
     let error = start(["a", "a"]).err().expect("duplicate splits must be rejected").to_string();
     assert!(error.contains("twice"), "{error}");
     let mut steps = start(["a", "b"]).unwrap();
-    let error = steps.next().unwrap_err().to_string();
+    let error = steps.next().err().expect("the reader has failed").to_string();
     assert!(error.contains("panicked"), "{error}");
     drop(steps);
     assert_eq!(cluster.tasks_done(), 0);
-    job.finish().unwrap();
+    job.finish();
 }
