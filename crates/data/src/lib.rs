@@ -71,9 +71,7 @@ pub use source::safetensors::TensorFile;
 pub use source::selector::{permanent_path, selected_path};
 pub use source::split::{BatchReader, Chunk, Dataset, Part, Split, prefetching};
 pub use split_reader::SplitReader;
-pub use tasks::{
-    EpochBatches, EpochOptions, TaskLayout, TaskReader, permutation, read_epoch, read_watched,
-};
+pub use tasks::{EpochBatches, EpochOptions, TaskLayout, TaskReader, permutation, read_epoch};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};
 
 /// Maximum number of rows in a [`Chunk`] from the built-in readers.

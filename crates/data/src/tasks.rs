@@ -213,28 +213,14 @@ pub fn read_epoch(
     splits: Vec<Split>,
     options: EpochOptions,
 ) -> Result<EpochBatches> {
-    read_watched(dataset, schema, splits, options, None)
-}
-
-/// Like [`read_epoch`], and shows the rows to `watcher` before they are shuffled.
-///
-/// # Errors
-/// Fails if the dataset cannot list its splits.
-pub fn read_watched(
-    dataset: Arc<dyn Dataset>,
-    schema: Schema,
-    splits: Vec<Split>,
-    options: EpochOptions,
-    watcher: Option<InputWatcher>,
-) -> Result<EpochBatches> {
     let EpochOptions { batch_size, seed, epoch, row_bytes } = options;
     if seed.is_none() {
         let splits = prefetching(dataset.clone(), splits);
         let batches = Batches::new(dataset, Encoder::new(schema), splits, batch_size);
-        return Ok(Box::new(batches.watched_by(watcher)));
+        return Ok(Box::new(batches));
     }
     let layout = TaskLayout::new(dataset.as_ref(), &splits, batch_size, row_bytes, seed)?;
-    let mut reader = TaskReader::new(dataset, schema, splits, layout, epoch).watched_by(watcher);
+    let mut reader = TaskReader::new(dataset, schema, splits, layout, epoch);
     reader.seek(0, 0)?;
     Ok(Box::new(AllTasks { reader, decoded: Vec::new(), has_ended: false }))
 }

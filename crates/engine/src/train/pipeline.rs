@@ -12,12 +12,6 @@
 //! At depth 1, a worker that shares a remote cluster with others still pulls while its last push
 //! is on its way. That uses both directions of its link, and adds one step to the staleness.
 //!
-//! In *in-order* mode, operations are serialized: `depth` pulls, then for each step its push, the
-//! acknowledgment and the next pull. Step t then sees **exactly** the pushes up to t − depth
-//! regardless of network timing, so a single worker produces byte-identical results on every run,
-//! at any depth. The cost is that only one request is in flight at a time. (While an operator
-//! pauses the job, open steps finish before the next pull, which then sees them.)
-//!
 //! If the job uses clocks (docs/concepts/consistency.md), a batch also waits for the other workers
 //! before its pull, while earlier steps continue. Steps that contribute to synchronous rounds run
 //! one at a time at any depth, and a batch whose contribution arrives too late is trained again.

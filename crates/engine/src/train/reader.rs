@@ -14,7 +14,7 @@ use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
 use downpour_data::{
-    DataCheck, Dataset, Encoded, EpochOptions, Schema, SplitOrder, TaskReader, read_watched,
+    DataCheck, Dataset, Encoded, EpochOptions, Schema, SplitOrder, TaskReader, read_epoch,
 };
 use tokio::sync::mpsc;
 
@@ -70,7 +70,7 @@ pub(crate) fn start(
     let read = move || {
         downpour_platform::platform().lower_thread_priority(NICE);
         let ended = catch_panic(|| match assignment {
-            Assignment::Splits(range) => reader.read_splits(&range, None),
+            Assignment::Splits(range) => reader.read_splits(&range),
             Assignment::Shared(tasks, marks, mut known) => {
                 reader.read_shared(&tasks, marks, &mut known)
             }
@@ -134,37 +134,23 @@ struct Reader {
 }
 
 impl Reader {
-    /// Reads the same splits in every epoch. An evaluation has no `known` inputs.
-    fn read_splits(
-        &self,
-        range: &Range<usize>,
-        mut known: Option<&mut KnownInputs>,
-    ) -> std::result::Result<(), ReaderExit> {
+    /// Reads these splits once, for an evaluation.
+    fn read_splits(&self, range: &Range<usize>) -> std::result::Result<(), ReaderExit> {
         let batch_size = self.read_options.batch_size;
-        for epoch in 0..self.read_options.epochs {
-            let options = EpochOptions {
-                batch_size,
-                seed: self.read_options.shuffle_seed(),
-                epoch,
-                row_bytes: self.check.row_bytes(),
-            };
-            let schema = known.as_ref().map_or(&self.layout.schema, |known| &known.schema);
-            let schema = Schema::clone(schema);
-            let watcher = known.as_ref().map(|known| known.watcher.clone());
-            let splits = self.dataset.splits()?;
-            let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
-            let splits = splits.into_iter().take(range.end).skip(range.start).collect();
-            for encoded in read_watched(self.dataset.clone(), schema, splits, options, watcher)? {
-                let mut encoded = encoded?;
-                encoded.is_leftover = encoded.slots() < batch_size;
-                if self.check.observe(&encoded) {
-                    self.warnings.report(&self.check)?;
-                }
-                known.iter_mut().for_each(|known| known.report_drift());
-                self.batch(epoch, encoded, &order, None, None)?;
+        let options =
+            EpochOptions { batch_size, seed: None, epoch: 0, row_bytes: self.check.row_bytes() };
+        let splits = self.dataset.splits()?;
+        let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
+        let splits = splits.into_iter().take(range.end).skip(range.start).collect();
+        let schema = self.layout.schema.clone();
+        for encoded in read_epoch(self.dataset.clone(), schema, splits, options)? {
+            let mut encoded = encoded?;
+            encoded.is_leftover = encoded.slots() < batch_size;
+            if self.check.observe(&encoded) {
+                self.warnings.report(&self.check)?;
             }
+            self.batch(0, encoded, &order, None, None)?;
         }
-        known.into_iter().for_each(KnownInputs::report_drift);
         Ok(())
     }
 
