@@ -26,6 +26,9 @@ impl State {
             return Ok(Reply::Done);
         }
         let mut claims = job.claims.as_ref().clone();
+        if matches!(action, Action::Take { .. }) && job.inherits_duty(work, session) {
+            claims.vacate_duty(work);
+        }
         claims.advance(work, session, turn, action);
         if known.is_none_or(|claim| !claim.claimants.contains_key(&session)) {
             let bytes = saved_claims_bytes(&claims);
@@ -126,7 +129,7 @@ impl Job {
             Work::WarmStart => variables.is_empty(),
             Work::InitialRows(table) => !has(table),
             Work::Import(table) => has(table),
-            Work::Inventory | Work::Evaluation(_) => true,
+            Work::Inventory | Work::Evaluation(_) | Work::Warning(_) | Work::Duty(_) => true,
         }
     }
 
@@ -142,10 +145,19 @@ impl Job {
             && !planted(Bug::WriteIntoCheckpoint)
     }
 
+    /// Returns true if an older session of the same name has the duty `work`. That one usually
+    /// belongs to a killed process, whose successor should not wait for it to expire.
+    fn inherits_duty(&self, work: &Work, session: SessionId) -> bool {
+        let name = |session: SessionId| self.sessions.get(&session).map(|open| &open.name);
+        let holder = self.claims.duty_holder(work);
+        holder.is_some_and(|holder| holder < session && name(holder) == name(session))
+    }
+
     /// Returns what `session` may do about `work` now.
     pub(crate) fn standing(&self, work: &Work, session: SessionId) -> Standing {
         match self.claims.standing(work, session) {
             Standing::Held(_) if self.is_saving_without(work) => Standing::Busy,
+            Standing::Busy if self.inherits_duty(work, session) => Standing::Unclaimed,
             standing => standing,
         }
     }

@@ -60,6 +60,33 @@ fn holder_waits_only_for_a_checkpoint_without_its_claim() {
 }
 
 #[test]
+fn restarted_worker_takes_over_its_duty_at_once() {
+    let (mut machine, _) = Machine::with_job(1, 1);
+    let killed = machine.open(JOB);
+    let name = "other".into();
+    let opening = NewSession { name, kind: v1::SessionKind::Worker, request_id: "other".into() };
+    let Ok(Reply::Opened(other)) = machine.apply(Command::OpenSession(JOB, opening)) else {
+        panic!("the session is not open");
+    };
+    let restarted = machine.open(JOB);
+    let work = Work::Duty("metrics".into());
+    let take = |session| {
+        let before = machine.state.cluster().jobs[&JOB].standing(&work, session);
+        let request = ClaimTurn { job: JOB, work: work.clone(), session, turn: machine.index };
+        machine.apply_ok(Command::AdvanceClaim(request, TAKE));
+        machine.check_snapshot();
+        (before, machine.state.cluster().jobs[&JOB].standing(&work, session))
+    };
+    let expected = [
+        (Standing::Done, Standing::Held(0)),
+        (Standing::Busy, Standing::Busy),
+        (Standing::Unclaimed, Standing::Held(0)),
+        (Standing::Busy, Standing::Busy),
+    ];
+    assert_eq!([killed, other, restarted, killed].map(take), expected);
+}
+
+#[test]
 fn late_worker_cannot_bring_back_a_run_that_was_left() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let session = machine.open(JOB);

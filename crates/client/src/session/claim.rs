@@ -30,6 +30,21 @@ impl Session {
     pub fn claim(&self, work: Work, patience: Duration) -> Claim {
         Claim { session: self.clone(), work, patience, reported_at: Instant::now() }
     }
+
+    /// Takes the [duty](Work::Duty) `name` if it is vacant, and returns true if this session has
+    /// it. It does not wait for a holder, and changes the coordinators' state only to take it.
+    ///
+    /// # Errors
+    /// Fails if the session has ended or the coordinators are unreachable.
+    pub async fn take_duty(&self, name: &str) -> Result<bool, Error> {
+        // No session waits for a duty, so the patience does not apply.
+        let claim = self.claim(Work::Duty(name.into()), Duration::from_secs(1));
+        let mut standing = claim.send(claim.request(ClaimAction::Unspecified)).await?.standing();
+        if !matches!(standing, ClaimStanding::Held | ClaimStanding::Busy) {
+            standing = claim.send(claim.request(ClaimAction::Take)).await?.standing();
+        }
+        Ok(standing == ClaimStanding::Held)
+    }
 }
 
 impl Claim {

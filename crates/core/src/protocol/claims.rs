@@ -2,9 +2,9 @@
 //! (docs/internals/protocol.md 7.15).
 //!
 //! A claim has one or more *parts*. A session holds one part at a time, until it finishes it,
-//! releases it or ends. Nothing takes a part from an open session, because its delayed writes could
-//! then overwrite later training. The leader instead closes the session of a holder that has
-//! [stalled](Claims::awaited_holders).
+//! releases it or ends. Nothing but a [duty](Work::Duty) is taken from an open session, because its
+//! delayed writes could then overwrite later training. The leader instead closes the session of a
+//! holder that has [stalled](Claims::awaited_holders).
 
 #[cfg(test)]
 mod tests;
@@ -36,13 +36,18 @@ pub enum Work {
     /// Scoring the parts of a dataset. The claim exists only while a session takes part in it, and
     /// so do the [labels](Work::result_label) with the results.
     Evaluation(u64),
+    /// Giving the user this warning, which one session gives for all.
+    Warning(String),
+    /// A standing duty of this name, such as sending the job's metrics. It needs no declaration
+    /// and is never finished. The first session that asks has it until it ends, and none waits.
+    Duty(String),
 }
 
 impl Work {
     /// Returns true if the work writes variables.
     #[must_use]
     pub fn changes_model(&self) -> bool {
-        !matches!(self, Work::Inventory | Work::Evaluation(_))
+        matches!(self, Work::WarmStart | Work::InitialRows(_) | Work::Import(_))
     }
 
     /// Returns the key of the label that has the result of a part.
@@ -53,6 +58,10 @@ impl Work {
 
     fn is_evaluation(&self) -> bool {
         matches!(self, Work::Evaluation(_))
+    }
+
+    fn is_duty(&self) -> bool {
+        matches!(self, Work::Duty(_))
     }
 
     fn is_import(&self) -> bool {
@@ -68,6 +77,8 @@ impl fmt::Display for Work {
             Work::Evaluation(id) => write!(f, "evaluation/{id}"),
             Work::InitialRows(table) => write!(f, "initial-rows/{table}"),
             Work::Import(table) => write!(f, "import/{table}"),
+            Work::Warning(name) => write!(f, "warning/{name}"),
+            Work::Duty(name) => write!(f, "duty/{name}"),
         }
     }
 }
@@ -77,6 +88,7 @@ impl FromStr for Work {
 
     fn from_str(text: &str) -> Result<Self, InvalidSpec> {
         let table = |name: &str| check_name("table", name).map(|()| name.to_owned());
+        let named = |name: &str| check_name("work", name).map(|()| name.to_owned());
         match text.split_once('/') {
             None if text == "warm-start" => Ok(Work::WarmStart),
             None if text == "inventory" => Ok(Work::Inventory),
@@ -86,6 +98,8 @@ impl FromStr for Work {
                 .map(Work::Evaluation)
                 .map_err(|_| InvalidSpec::new("work", "has no valid ID")),
             Some(("import", name)) => table(name).map(Work::Import),
+            Some(("warning", name)) => named(name).map(Work::Warning),
+            Some(("duty", name)) => named(name).map(Work::Duty),
             _ => Err(InvalidSpec::new("work", "is unknown to this version")),
         }
     }
@@ -239,6 +253,13 @@ impl Claim {
         for (claimant, part) in queued.zip(free) {
             claimant.role = Role::Holding(part);
         }
+        if work.is_duty() {
+            // A waiting session would have the holder evicted.
+            let others = self.claimants.values_mut();
+            for claimant in others.filter(|claimant| claimant.role.part().is_none()) {
+                claimant.role = Role::Idle;
+            }
+        }
     }
 
     fn restart(&mut self) {
@@ -284,11 +305,14 @@ impl Claims {
     /// Applies request number `turn` of an open session.
     pub fn advance(&mut self, work: &Work, session: SessionId, turn: u64, action: &Action) {
         // A restored job may have an evaluation from its checkpoint.
-        self.end_evaluations();
+        self.end_unattended();
         if work.is_import() {
             // This is no import yet, but a request that overtakes an earlier one must be recorded.
             let none = || Claim { done: [0].into(), ..Claim::new(1, String::new()) };
             self.0.entry(work.clone()).or_insert_with(none);
+        }
+        if work.is_duty() {
+            self.0.entry(work.clone()).or_insert_with(|| Claim::new(1, String::new()));
         }
         if let Action::Declare { parts, definition } = action {
             let claim = self
@@ -302,13 +326,30 @@ impl Claims {
             claim.act(session, turn, action);
             claim.grant(work);
         }
-        self.end_evaluations();
+        self.end_unattended();
     }
 
-    fn end_evaluations(&mut self) {
+    /// Removes the evaluations and the duties in which no session takes part.
+    fn end_unattended(&mut self) {
         self.0.retain(|work, claim| {
-            !work.is_evaluation() || claim.roles().any(|role| role != Role::Idle)
+            let is_lasting = !work.is_evaluation() && !work.is_duty();
+            is_lasting || claim.roles().any(|role| role != Role::Idle)
         });
+    }
+
+    /// Returns the session that has `work`, if that is a duty.
+    #[must_use]
+    pub fn duty_holder(&self, work: &Work) -> Option<SessionId> {
+        let claim = self.get(work).filter(|_| work.is_duty())?;
+        let holder = claim.claimants.iter().find(|(_, claimant)| claimant.role.part().is_some());
+        holder.map(|(&session, _)| session)
+    }
+
+    /// Takes a duty from its holder. That is safe, because a duty writes no variables.
+    pub fn vacate_duty(&mut self, work: &Work) {
+        if work.is_duty() {
+            self.0.remove(work);
+        }
     }
 
     /// Returns true for the label of a result whose evaluation has ended.
@@ -354,7 +395,7 @@ impl Claims {
                 claim.grant(work);
             }
         }
-        self.end_evaluations();
+        self.end_unattended();
     }
 
     /// Returns work that was finished after a checkpoint with the claims `saved` began. No shard
@@ -374,7 +415,7 @@ impl Claims {
         }
     }
 
-    /// Returns a copy for a checkpoint, in which the held parts are free.
+    /// Returns a copy for a checkpoint, in which the held parts are free. It has no duties.
     #[must_use]
     pub fn without_claimants(&self) -> Claims {
         let saved = |claim: &Claim| Claim {
@@ -382,6 +423,7 @@ impl Claims {
             completions: claim.completions,
             ..Claim::new(claim.parts, claim.definition.clone())
         };
-        self.iter().map(|(work, claim)| (work.clone(), saved(claim))).collect()
+        let lasting = self.iter().filter(|(work, _)| !work.is_duty());
+        lasting.map(|(work, claim)| (work.clone(), saved(claim))).collect()
     }
 }

@@ -123,3 +123,25 @@ fn evaluation_and_its_results_end_with_its_last_session() {
     assert!(claims.has_outlived_claim(&work.result_label(0)));
     assert!(!claims.has_outlived_claim("features/0"));
 }
+
+#[test]
+fn duty_has_one_holder_and_nobody_waits_for_it() {
+    let mut job = Job { claims: Claims::default(), work: "duty/metrics".parse().unwrap(), turn: 0 };
+    assert_eq!([1, 2, 1].map(|session| job.send(session, TAKE)), [Held(0), Busy, Held(0)]);
+    assert_eq!(job.send(3, Watch), Busy);
+    assert_eq!(job.claims.awaited_holders().count(), 0);
+    assert_eq!(job.claims.without_claimants(), Claims::default());
+    job.claims.close(SessionId(1));
+    assert_eq!(job.claims, Claims::default());
+    assert_eq!([3, 2].map(|session| job.send(session, TAKE)), [Held(0), Busy]);
+}
+
+#[test]
+fn given_warning_is_saved_and_prevents_no_rollback() {
+    let mut job = Job { claims: Claims::default(), work: "warning/w".parse().unwrap(), turn: 0 };
+    job.send(1, Action::Declare { parts: 1, definition: String::new() });
+    assert_eq!([TAKE, Finish].map(|action| job.send(1, action)), [Held(0), Done]);
+    job.claims = job.claims.without_claimants();
+    assert_eq!(job.send(2, TAKE), Done);
+    assert_eq!(job.claims.finished_since(&Claims::default()), None);
+}
