@@ -8,6 +8,7 @@ use downpour_engine::{
     self as engine, CancellationToken, DenseValues, Error, Found, Lookup, OnNonFinite, Passes,
     Result, StepState,
 };
+use downpour_mlflow_tracking::Tracker;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 
@@ -31,6 +32,7 @@ pub(crate) fn dense_arrays(
 pub(crate) struct Shared {
     pub(crate) job: engine::Job,
     stop: CancellationToken,
+    tracker: Tracker,
     pub(crate) state: Mutex<StepState>,
     pub(crate) passes: Mutex<Passes>,
 }
@@ -41,7 +43,8 @@ pub(crate) struct Job(pub(crate) Local<Shared>);
 impl Job {
     pub(crate) fn new(job: engine::Job, stop: CancellationToken) -> Self {
         let state = Mutex::new(without_model(&job));
-        Self(Local::new(Shared { job, stop, state, passes: Mutex::default() }))
+        let tracker = Tracker::start(&job);
+        Self(Local::new(Shared { job, stop, tracker, state, passes: Mutex::default() }))
     }
 
     fn with_job<T: Send + 'static>(
@@ -67,15 +70,17 @@ fn without_model(job: &engine::Job) -> StepState {
 
 fn declare_frozen(job: &engine::Job, frozen: BTreeMap<String, bool>) -> Result<()> {
     let by_id =
-        frozen.into_iter().map(|(name, is_frozen)| Ok((job.variable_id(&name)?, is_frozen)));
-    job.declare_frozen(by_id.collect::<Result<Vec<_>>>()?)
+        frozen.into_iter().map(|(name, is_frozen)| Ok((job.variables().id(&name)?, is_frozen)));
+    job.optimizers().declare_frozen(by_id.collect::<Result<Vec<_>>>()?)
 }
 
 impl Shared {
     /// Reports a rollback in place of the errors that it causes.
     pub(crate) fn explain<T>(&self, result: Result<T>) -> Result<T> {
         match result {
-            Err(Error::Cluster(_)) if self.job.was_recreated() => Err(Error::JobRolledBack),
+            Err(Error::Cluster(_)) if self.job.connection().was_recreated() => {
+                Err(Error::JobRolledBack)
+            }
             result => result,
         }
     }
@@ -137,10 +142,14 @@ impl Job {
                 }
             }
             job.tables(new)?;
-            item_set.iter().try_for_each(|(name, dim)| job.define_items(name, *dim))?;
+            item_set.iter().try_for_each(|(name, dim)| job.variables().define_items(name, *dim))?;
             for (table, _, rows) in &tables {
                 if let Some((keys, values)) = rows {
-                    job.write_initial_rows(&job.existing_table(&table.0)?, keys, values)?;
+                    job.variables().write_initial_rows(
+                        &job.existing_table(&table.0)?,
+                        keys,
+                        values,
+                    )?;
                 }
             }
             let mut ids = Vec::new();
@@ -157,7 +166,7 @@ impl Job {
             job.finish_warm_start()?;
             // A model that trains is checked by its loop, so that it can repeat an import first.
             if tables.iter().any(|(_, optimizer, _)| optimizer.is_none()) {
-                job.require_whole_model()?;
+                job.connection().require_whole_model()?;
             }
             let on_nonfinite = if skip_nonfinite { OnNonFinite::Skip } else { OnNonFinite::Stop };
             *state = StepState::new(job.clone(), ids, on_nonfinite);
@@ -269,7 +278,12 @@ impl Job {
 
     fn set_lr_scale(&self, py: Python<'_>, variables: Vec<String>, scale: f32) -> PyResult<()> {
         let job = &self.0.get(py)?.job;
-        raise(py, variables.iter().try_for_each(|variable| job.set_lr_scale(variable, scale)))
+        raise(
+            py,
+            variables
+                .iter()
+                .try_for_each(|variable| job.optimizers().set_lr_scale(variable, scale)),
+        )
     }
 
     fn set_optimizer(
@@ -280,14 +294,16 @@ impl Job {
     ) -> PyResult<()> {
         self.with_job(py, move |job| {
             let spec = optimizer.spec()?;
-            variables.iter().try_for_each(|name| job.declare_optimizer(name, |_| spec))?;
-            job.apply_optimizers()
+            variables
+                .iter()
+                .try_for_each(|name| job.optimizers().declare_optimizer(name, |_| spec))?;
+            job.optimizers().apply()
         })
     }
 
     /// Returns the job's name on the cluster, which is generated for a job from a checkpoint.
     fn name(&self, py: Python<'_>) -> PyResult<String> {
-        Ok(self.0.get(py)?.job.job_name())
+        Ok(self.0.get(py)?.job.connection().job_name())
     }
 
     fn steps_differ_from_model(&self, py: Python<'_>) -> PyResult<bool> {
@@ -295,7 +311,7 @@ impl Job {
     }
 
     fn variables(&self, py: Python<'_>) -> PyResult<Vec<String>> {
-        Ok(self.0.get(py)?.job.variable_names())
+        Ok(self.0.get(py)?.job.variables().names())
     }
 
     fn read_dense<'py>(
@@ -304,7 +320,7 @@ impl Job {
         names: Vec<String>,
     ) -> PyResult<Vec<Array<'py, f32>>> {
         let values = self.with_job(py, move |job| {
-            let ids = names.iter().map(|name| job.variable_id(name));
+            let ids = names.iter().map(|name| job.variables().id(name));
             job.dense_values(&ids.collect::<Result<Vec<_>>>()?)
         })?;
         Ok(values.into_iter().map(|(_, values)| array(py, values)).collect())
@@ -312,7 +328,7 @@ impl Job {
 
     fn write_dense(&self, py: Python<'_>, name: String, values: FloatsIn<'_>) -> PyResult<()> {
         let values = to_vec(&values);
-        self.with_job(py, move |job| job.assign_dense(&name, &values))
+        self.with_job(py, move |job| job.variables().assign_dense(&name, &values))
     }
 
     fn table_dim(&self, py: Python<'_>, table: &str) -> PyResult<u32> {
@@ -331,7 +347,7 @@ impl Job {
         self.with_state(py, move |job, state| {
             state.forget_table(&table);
             job.wait_for_pushes()?;
-            job.assign_rows(&job.existing_table(&table)?, &keys, &rows)
+            job.variables().assign_rows(&job.existing_table(&table)?, &keys, &rows)
         })
     }
 
@@ -343,7 +359,7 @@ impl Job {
         let all = self.with_job(py, move |job| {
             let mut all = Selection::default();
             job.wait_for_pushes()?;
-            job.scan_rows(&job.existing_table(&table)?, |keys, values| {
+            job.variables().scan_rows(&job.existing_table(&table)?, |keys, values| {
                 all.keys.extend(keys);
                 all.values.extend(values);
             })?;
@@ -353,11 +369,11 @@ impl Job {
     }
 
     fn schema(&self, py: Python<'_>) -> PyResult<Option<Schema>> {
-        self.with_job(py, |job| Ok(job.model()?.schema.map(Schema)))
+        self.with_job(py, |job| Ok(job.model_record().model()?.schema.map(Schema)))
     }
 
     fn signature(&self, py: Python<'_>) -> PyResult<Signature> {
-        self.with_job(py, |job| job.signature().map(Signature))
+        self.with_job(py, |job| job.model_record().signature().map(Signature))
     }
 
     /// Adds to the job's signature, and returns the result.
@@ -365,7 +381,7 @@ impl Job {
         self.with_job(py, move |job| {
             let given = serde_json::from_str(&given);
             let given = given.map_err(|error| usage(format!("signature: {error}")))?;
-            job.store_signature(&given).map(Signature)
+            job.model_record().store_signature(&given).map(Signature)
         })
     }
 
@@ -376,7 +392,10 @@ impl Job {
         keys: KeysIn<'_>,
     ) -> PyResult<Array<'py, i64>> {
         let keys = to_keys(&keys);
-        Ok(key_array(py, self.with_job(py, move |job| job.missing_keys(&table, &keys))?))
+        Ok(key_array(
+            py,
+            self.with_job(py, move |job| job.variables().missing_keys(&table, &keys))?,
+        ))
     }
 
     /// Sends the metrics of a report that Python has made, as JSON, to the job's MLflow run.
@@ -401,19 +420,19 @@ impl Job {
     }
 
     fn save(&self, py: Python<'_>, to: String) -> PyResult<String> {
-        self.with_job(py, move |job| job.save_to(&to))
+        self.with_job(py, move |job| job.checkpointer().save_to(&to))
     }
 
     /// Returns the tables whose initial rows [`Job::define`] must get.
     fn announce_initial_rows(&self, py: Python<'_>, tables: Vec<String>) -> PyResult<Vec<String>> {
-        self.with_job(py, |job| job.announce_initial_rows(tables))
+        self.with_job(py, |job| job.variables().announce_initial_rows(tables))
     }
 
     /// Returns the model's version. `table` is any table of the job.
     fn model_version(&self, py: Python<'_>, table: String) -> PyResult<ModelVersion> {
         self.with_state(py, move |job, _| {
             let engine::ModelVersion { life, step, version, checkpoint } =
-                job.model_version(&job.existing_table(&table)?)?;
+                job.checkpointer().model_version(&job.existing_table(&table)?)?;
             let checkpoint = checkpoint.map(|id| (id.uri, id.job, id.name));
             Ok(ModelVersion { life, step, version, checkpoint })
         })
@@ -427,7 +446,7 @@ impl Job {
     ) -> PyResult<()> {
         let paths = paths.get(py)?;
         let schema = schema.0.clone();
-        self.with_job(py, move |job| job.open_paths(&paths, &schema))
+        self.with_job(py, move |job| job.data_record().open_paths(&paths, &schema))
     }
 
     /// Returns the job to a checkpoint. The model must then be defined again.
@@ -462,37 +481,39 @@ impl Job {
 
     fn store_graph(&self, py: Python<'_>, graph: Option<&str>) -> PyResult<()> {
         let graph = raise(py, graph.map(serde_json::from_str).transpose().map_err(usage))?;
-        self.with_job(py, move |job| job.store_graph(graph.as_ref()))
+        self.with_job(py, move |job| job.model_record().store_graph(graph.as_ref()))
     }
 
     fn withdraw_graph(&self, py: Python<'_>) -> PyResult<()> {
-        self.with_job(py, downpour_engine::Job::withdraw_graph)
+        self.with_job(py, |job| job.model_record().withdraw_graph())
     }
 
     /// Returns the fingerprint of the model from which the stored network was made, if it is known.
     fn graph_fingerprint(&self, py: Python<'_>) -> PyResult<Option<String>> {
-        self.with_job(py, |job| Ok(job.graph()?.and_then(|graph| graph.fingerprint)))
+        self.with_job(py, |job| Ok(job.model_record().graph()?.and_then(|graph| graph.fingerprint)))
     }
 
     /// Returns true if the job stores a network for which the user gave arguments.
     fn has_custom_graph(&self, py: Python<'_>) -> PyResult<bool> {
-        self.with_job(py, |job| Ok(job.graph()?.is_some_and(|graph| !graph.automatic)))
+        self.with_job(py, |job| {
+            Ok(job.model_record().graph()?.is_some_and(|graph| !graph.automatic))
+        })
     }
 
     fn consistency(&self, py: Python<'_>) -> PyResult<String> {
-        Ok(self.0.get(py)?.job.consistency().to_string())
+        Ok(self.0.get(py)?.job.connection().consistency().to_string())
     }
 
     fn set_consistency(&self, py: Python<'_>, mode: String) -> PyResult<()> {
         self.with_state(py, move |job, state| {
             let mode = consistency(&mode)?;
             state.pause()?;
-            job.set_consistency(&mode)
+            job.connection().set_consistency(&mode)
         })
     }
 
     fn other_workers(&self, py: Python<'_>) -> PyResult<Vec<String>> {
-        self.with_job(py, engine::Job::other_workers)
+        self.with_job(py, |job| job.connection().other_workers())
     }
 
     fn log_metrics(
@@ -502,19 +523,19 @@ impl Job {
         step: Option<u64>,
     ) -> PyResult<()> {
         let values = Vec::from_iter(values.iter().map(|(name, value)| (name.as_str(), *value)));
-        self.0.get(py)?.job.tracker().log_metrics(&values, step);
+        self.0.get(py)?.tracker.log_metrics(&values, step);
         Ok(())
     }
 
     fn log_params(&self, py: Python<'_>, values: Vec<(String, String)>) -> PyResult<()> {
         let values =
             Vec::from_iter(values.iter().map(|(name, value)| (name.as_str(), value.clone())));
-        self.0.get(py)?.job.tracker().log_params(&values);
+        self.0.get(py)?.tracker.log_params(&values);
         Ok(())
     }
 
     fn run_id(&self, py: Python<'_>) -> PyResult<Option<String>> {
-        self.with_job(py, |job| Ok(job.tracker().run_id()))
+        self.0.wait(py, |shared| Ok(shared.tracker.run_id()))
     }
 
     /// Waits for the last pushes and leaves the job.
@@ -522,7 +543,7 @@ impl Job {
         self.with_state(py, |job, state| {
             let ended = std::mem::replace(state, without_model(job))
                 .end_manual()
-                .inspect_err(|_| job.tracker().mark_failed());
+                .inspect_err(|_| job.events().mark_failed());
             let finished = job.finish();
             ended.and(finished)
         })
@@ -535,7 +556,7 @@ impl Job {
         let shared = self.0.get(py)?.clone();
         let job = shared.job.clone();
         if failed {
-            job.tracker().mark_failed();
+            job.events().mark_failed();
         }
         shared.stop.cancel();
         wait(py, move || {
@@ -548,7 +569,7 @@ impl Job {
                 sender.send(shared.job.finish())
             });
             _ = left.recv_timeout(ABORT_TIMEOUT);
-            job.tracker().end();
+            job.events().end();
             Ok(())
         })
     }

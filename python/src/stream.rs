@@ -18,7 +18,7 @@ pub(crate) fn stream_paths(
 ) -> PyResult<Paths> {
     let streaming =
         options.0.streaming().map_err(|error| PyValueError::new_err(error.to_string()))?;
-    let stop = job.0.get(py)?.job.stop_token();
+    let stop = job.0.get(py)?.job.connection().stop_token();
     let paths = downpour_engine::Paths::stream(path, streaming, stop.clone());
     Ok(Paths(Local::new(paths), Some(stop)))
 }

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use downpour_engine::{Average, VariableId};
+use downpour_mlflow_tracking::Tracker;
 use parking_lot::Mutex;
 use tch::nn::VarStore;
 
@@ -115,12 +116,12 @@ impl JobBuilder {
     /// Fails if an option that was set conflicts with the existing job, if a restore fails, or if
     /// the cluster is unreachable.
     pub fn open(self) -> Result<Job> {
-        Ok(Job { inner: self.inner.open()?, bindings: Arc::default() })
+        Ok(Job::new(self.inner.open()?))
     }
 
     /// See [`downpour_engine::JobBuilder::open_checkpoint`].
     pub fn open_checkpoint(self, location: &str) -> Result<Job> {
-        Ok(Job { inner: self.inner.open_checkpoint(location)?, bindings: Arc::default() })
+        Ok(Job::new(self.inner.open_checkpoint(location)?))
     }
 }
 
@@ -146,6 +147,7 @@ impl JobBuilder {
 #[derive(Clone)]
 pub struct Job {
     pub(crate) inner: engine::Job,
+    tracker: Tracker,
     bindings: Arc<Mutex<Bindings>>,
 }
 
@@ -159,11 +161,7 @@ struct Bindings {
 
 forward!(Job {
     getters {
-        fn rolled_back() -> Vec<RolledBack>;
-        fn inherit_rolled_back(earlier: Vec<RolledBack>);
-        fn was_recreated() -> bool;
         fn stopping() -> bool;
-        fn has_variables() -> bool;
         fn checkpoint() -> Option<&str>;
         fn warnings() -> Vec<String>;
         fn staleness() -> f64;
@@ -173,48 +171,83 @@ forward!(Job {
         fn table(name: &str, table: Table) -> TableHandle;
         fn tables(tables: Vec<(&str, Table)>) -> Vec<TableHandle>;
         fn existing_table(name: &str) -> TableHandle;
+        fn report_check(check: &crate::DataCheck) -> ();
+        fn finish_warm_start() -> ();
+        fn import(table: &str, options: engine::ImportOptions, progress: impl FnMut(u64)) -> engine::Import;
+        fn finish() -> ();
+    }
+    part model_record: ModelRecord {
         fn model() -> ModelSpec;
         fn check_model(model: &ModelSpec) -> ();
-        fn report_check(check: &crate::DataCheck) -> ();
         fn store_model(model: &ModelSpec) -> ();
         fn signature() -> Signature;
         fn store_signature(given: &Signature) -> Signature;
         fn describe(model: &str, schema: &Schema) -> ();
+    }
+    part optimizers: Optimizers {
         fn set_lr_scale(variables: &str, scale: f32) -> ();
         fn optimizer(variable: &str) -> OptimizerSpec;
         fn set_optimizer(variables: &str, change: impl Fn(OptimizerSpec) -> OptimizerSpec) -> ();
         fn declare_optimizer(variables: &str, change: impl Fn(OptimizerSpec) -> OptimizerSpec) -> ();
         fn restart_schedule(variables: &str) -> ();
-        fn finish_warm_start() -> ();
-        fn import(table: &str, options: engine::ImportOptions, progress: impl FnMut(u64)) -> engine::Import;
+    }
+    part variables: Variables {
         fn assign_rows(table: &TableHandle, keys: &[u64], values: &[f32]) -> ();
         fn scan_rows(table: &TableHandle, each: impl FnMut(&[u64], &[f32])) -> ();
+    }
+    part checkpointer: Checkpointer {
         fn save() -> Option<String>;
         fn schedule_checkpoints() -> ();
-        fn finish() -> ();
     }
 });
 
 impl Job {
-    /// See [`downpour_engine::Tracker::log_metrics`].
+    fn new(inner: engine::Job) -> Self {
+        Self { tracker: Tracker::start(&inner), inner, bindings: Arc::default() }
+    }
+
+    /// See [`downpour_engine::Connection::rolled_back`].
+    #[must_use]
+    pub fn rolled_back(&self) -> Vec<RolledBack> {
+        self.inner.connection().rolled_back()
+    }
+
+    /// See [`downpour_engine::Connection::inherit_rolled_back`].
+    pub fn inherit_rolled_back(&self, earlier: Vec<RolledBack>) {
+        self.inner.connection().inherit_rolled_back(earlier);
+    }
+
+    /// See [`downpour_engine::Connection::was_recreated`].
+    #[must_use]
+    pub fn was_recreated(&self) -> bool {
+        self.inner.connection().was_recreated()
+    }
+
+    /// Returns true if the job has at least one table or dense variable.
+    #[must_use]
+    pub fn has_variables(&self) -> bool {
+        !self.inner.variables().names().is_empty()
+    }
+
+    /// See [`Tracker::log_metrics`].
     pub fn log_metrics(&self, values: &[(&str, f64)], step: Option<u64>) {
-        self.inner.tracker().log_metrics(values, step);
+        self.tracker.log_metrics(values, step);
     }
 
-    /// See [`downpour_engine::Tracker::log_params`].
+    /// See [`Tracker::log_params`].
     pub fn log_params(&self, values: &[(&str, String)]) {
-        self.inner.tracker().log_params(values);
+        self.tracker.log_params(values);
     }
 
-    /// See [`downpour_engine::Tracker::run_id`].
+    /// See [`Tracker::run_id`].
     #[must_use]
     pub fn run_id(&self) -> Option<String> {
-        self.inner.tracker().run_id()
+        self.tracker.run_id()
     }
 
-    /// See [`downpour_engine::Tracker::mark_failed`].
+    /// See [`downpour_engine::events::Events::mark_failed`].
     pub fn mark_failed(&self) {
-        self.inner.tracker().mark_failed();
+        self.inner.events().mark_failed();
     }
 
     /// Binds each trainable tensor of a `VarStore` to a dense variable named `prefix/name`.
@@ -286,7 +319,7 @@ impl Job {
     ) -> Result<()> {
         let mut bindings = self.bindings.lock();
         for ((name, tensor), (id, values)) in tensors.into_iter().zip(values) {
-            let average = self.inner.average(id);
+            let average = self.inner.variables().average(id);
             let statistic = average.map(|average| Statistic { average, before: Arc::default() });
             let variable = DenseVariable { name, id, tensor, statistic };
             variable.write(&values)?;

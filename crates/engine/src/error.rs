@@ -36,7 +36,7 @@ pub enum Error {
     NonFinite(Box<NonFinite>),
     /// The job has returned to a checkpoint, along with its training progress, because it was
     /// restored or lost a shard. Open the job again to resume from there. See also
-    /// [`Job::was_recreated`](crate::Job::was_recreated).
+    /// [`Connection::was_recreated`](crate::Connection::was_recreated).
     #[error(
         "the job was rolled back to a checkpoint, by a restore or because it lost a shard; open it \
          again to resume from there"

@@ -11,7 +11,14 @@
 //! - `spec`: definitions of tables, optimizers, features and data sources.
 //! - [`batch`]: key deduplication, pooling, and the gradient of pooling.
 //! - [`metrics`]: AUC, log loss, ranking metrics and evaluation reports.
-//! - `job`: the cluster connection, variables, task leasing, checkpoints and resume.
+//! - [`events`] and `warnings`: what a worker reports while it trains.
+//! - `connection`: the cluster, this process's session in a job, labels and claims.
+//! - `asynchrony`: staleness, and the rules that correct stale gradients.
+//! - `variables`: tables, dense variables and their optimizers.
+//! - `records`: what a job stores about its model and its data.
+//! - `tasks`: the tasks that this worker leases from the job's queue.
+//! - `lifecycle`: joining, resuming, warm starts, checkpoints and the best model.
+//! - `job`: [`Job`], which holds these parts. None of them knows it.
 //! - `train`: the reader thread, the pull and push pipeline, and the training and evaluation loops.
 //!
 //! All calls block, and all types are `Send`, so a binding can release its interpreter lock while
@@ -55,15 +62,24 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod asynchrony;
 pub mod batch;
+mod connection;
 mod error;
+pub mod events;
 mod job;
+mod lifecycle;
 mod loss;
 pub mod metrics;
 pub mod options;
+mod records;
 mod spec;
+mod tasks;
 mod train;
+mod variables;
+mod warnings;
 
+pub use connection::{Cluster, Connection};
 pub use downpour_client::{RolledBack, Transport};
 pub use downpour_core::id::VariableId;
 pub use downpour_core::model::init::Init;
@@ -73,18 +89,21 @@ pub use downpour_core::model::storage::{Age, Eviction, Storage};
 pub use downpour_data::stream::{Start, StreamOptions};
 pub use downpour_data::{CheckOptions, DataCheck, LabelUse};
 pub use downpour_data::{Dataset, Encoded, FileSpec, Pooling, Schema, VectorFiles};
+pub use downpour_model::ModelSpec;
 pub use downpour_model::signature::{self, OutputKind, Signature};
 pub use error::{Error, NonFinite, Result};
-pub use job::{
-    CheckpointId, Checkpoints, Cluster, Every, Job, JobBuilder, ModelSpec, ModelVersion,
-    StartPosition, Tracker, variable_name, why_untrainable,
+pub use job::{Import, ImportOptions, Job};
+pub use lifecycle::{
+    CheckpointId, Checkpointer, Checkpoints, JobBuilder, ModelVersion, Piece, SavedModel,
+    SavedVariable, VariableShape, WarmStart,
 };
-pub use job::{Import, ImportOptions, Piece, SavedModel, SavedVariable, VariableShape, WarmStart};
 pub use loss::Targets;
+pub use records::{DataRecord, ModelRecord};
 pub use spec::{
-    Adagrad, Adam, AdamW, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths, RmsProp,
-    RowwiseAdagrad, Sgd, Source, Streaming, Table, TableHandle,
+    Adagrad, Adam, AdamW, Every, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths,
+    RmsProp, RowwiseAdagrad, Sgd, Source, Streaming, Table, TableHandle,
 };
+pub use tasks::StartPosition;
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
     BatchRows, BestScore, DenseValues, DenseWeights, EvaluateBuilder, Evaluation, Event, Feed,
@@ -92,6 +111,7 @@ pub use train::{
     Plateau, Position, Received, Sharing, Staleness, Step, StepState, Steps, Timing, TrainBuilder,
     Validation, ValidationSummary,
 };
+pub use variables::{Optimizers, Variables, variable_name, why_untrainable};
 
 // Bindings move these types between threads. PyO3 classes must also be `Sync`.
 const _: () = {

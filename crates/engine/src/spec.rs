@@ -1,11 +1,13 @@
 //! Definitions that users write: tables, optimizers, features and data sources.
 
+mod every;
 mod features;
 mod optimizer;
 mod source;
 mod stream;
 mod table;
 
+pub use every::Every;
 pub use features::{Feature, Features, Layout};
 pub use optimizer::{Adagrad, Adam, AdamW, Ftrl, Momentum, RmsProp, RowwiseAdagrad, Sgd};
 pub use source::{Parquet, Paths, Source};

@@ -41,12 +41,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::batch::pull;
-use crate::job::{
-    BestModel, Every, Job, KnownMarks, ReadOptions, RunStart, StartPosition, Tasks, TrainProgress,
-    with_session_error,
-};
+use crate::connection::with_session_error;
+use crate::events::LoopSettings;
+use crate::job::Job;
+use crate::lifecycle::BestModel;
 use crate::options::TrainOptions;
-use crate::spec::{Features, Layout, Paths, Source};
+use crate::spec::{Every, Features, Layout, Paths, Source};
+use crate::tasks::{KnownMarks, ReadOptions, StartPosition, Tasks, TrainProgress};
+use crate::variables::RunStart;
 use crate::{Error, NonFinite, Result};
 pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
@@ -144,8 +146,11 @@ impl Job {
     /// Opens `source` as it is now, for training or for an evaluation.
     fn loop_over(&self, source: impl Source, features: Features) -> TrainBuilder {
         let opened = features.layout().and_then(|layout| {
-            self.check_layout(&layout)?;
-            source.paths().iter().try_for_each(|paths| self.open_paths(paths, &layout.schema))?;
+            self.model_record().check_layout(&layout)?;
+            source
+                .paths()
+                .iter()
+                .try_for_each(|paths| self.data_record().open_paths(paths, &layout.schema))?;
             let dataset = source.open(&layout.schema)?;
             Ok((Arc::new(layout), dataset))
         });
@@ -204,7 +209,10 @@ impl TrainBuilder {
         let (layout, mut data) = self.check_data()?;
         let best_location =
             match self.options.validation.as_ref().is_some_and(Validation::keeps_best) {
-                true => BestModel::default_location(&self.job, self.options.out.as_deref())?,
+                true => BestModel::default_location(
+                    self.job.checkpointer(),
+                    self.options.out.as_deref(),
+                )?,
                 false => None,
             };
         let optimizers = self.job.optimizers().clone();
@@ -219,11 +227,11 @@ impl TrainBuilder {
         };
         if !start_position.done && !self.job.stopping() {
             let files = finished_paths.as_ref().and_then(Paths::opened);
-            self.job.record_run(files.as_ref())?;
+            self.job.data_record().record_run(files.as_ref())?;
         }
-        self.job.schedule_checkpoints()?;
+        self.job.checkpointer().schedule_checkpoints()?;
         if let (Some(to), false) = (best_location, start_position.done) {
-            BestModel::new(&self.job, &tasks).set_location(to)?;
+            self.job.best_model(&tasks).set_location(to)?;
         }
         let clock = start_position.clock;
         let run = RunStart { restart_schedule, shared_epochs: Some(start_position.epochs) };
@@ -231,16 +239,16 @@ impl TrainBuilder {
         for table in &layout.tables {
             optimizers.declare_storage(table.id(), layout.schema.storage(table.name()));
         }
-        self.job.start_optimizers(run)?;
+        optimizers.start_run(run)?;
         // After a stop signal, the loop has no steps and nothing to wait for.
         if !self.job.stopping() {
-            self.job.store_layout(&layout)?;
+            self.job.model_record().store_layout(&layout)?;
             KnownInputs::store_forms(&self.job, &data, &layout, start_position.is_stream)?;
-            self.job.store_objectives(&data)?;
+            self.job.model_record().store_objectives(&data)?;
             self.job.finish_warm_start()?;
-            self.job.require_whole_model()?;
+            self.job.connection().require_whole_model()?;
             if layout.checked && !start_position.done {
-                self.job.record_data(finished_paths);
+                self.job.data_record().record_paths(finished_paths);
             }
             self.settle_run(&tasks, &layout, first_save)?;
         }
@@ -248,12 +256,10 @@ impl TrainBuilder {
         // continues that run.
         let appends = clock > 0;
         let ReadOptions { batch_size, epochs, shuffle, seed, .. } = self.read_options;
-        let params = serde_json::json!({
-            "batch_size": batch_size, "epochs": epochs, "shuffle": shuffle, "seed": seed,
-            "pipeline_depth": self.options.depth.map_or_else(|| "auto".into(), |depth| depth.to_string()),
-            "data": self.source.paths().map(|paths| paths.texts().join(", ")),
-        });
-        self.job.tracker().start_loop(&self.job, clock, params);
+        let paths = self.source.paths().map(|paths| paths.texts().to_vec());
+        let pipeline_depth = self.options.depth;
+        let settings = LoopSettings { paths, batch_size, epochs, shuffle, seed, pipeline_depth };
+        self.job.log_loop_start(clock, Some(settings));
         let metrics = MetricsLogger::new(
             (self.options.out.as_deref(), appends),
             self.log_every,
@@ -262,7 +268,7 @@ impl TrainBuilder {
             self.planned_samples(&data, &start_position)?,
         )?;
         let known = KnownInputs::read(&self.job, &layout)?;
-        let marks = KnownMarks::new(&self.job);
+        let marks = KnownMarks::new(self.job.connection());
         let assignment = match self.stream() {
             None => Assignment::Shared(tasks, marks, known),
             Some(stream) => Assignment::Stream(tasks, marks, stream, known),
@@ -420,7 +426,8 @@ impl Steps {
         let (position_tx, position_rx) = watch::channel(Position::default());
         let (blocker_tx, blocker) = watch::channel(Blocker::default());
         let (depth, depth_rx) = watch::channel(open_max);
-        let reporter = Reporter::new(job.session().traffic(), job.is_remote(), context.compresses);
+        let reporter =
+            Reporter::new(job.session().traffic(), job.network().is_remote(), context.compresses);
         let replayer = context.replayer.as_ref();
         let pipeline = TrainPipeline {
             session: job.session().clone(),
@@ -431,7 +438,7 @@ impl Steps {
             own_pushes: replays.then(|| job.in_flight().clone()),
             keys_in_flight: replayer.map(|replayer| replayer.lock().keys_in_flight()),
             asynchrony: job.asynchrony().clone(),
-            is_duplex: overlap.is_some() && job.is_remote(),
+            is_duplex: overlap.is_some() && job.network().is_remote(),
             compresses: context.compresses,
             prepared,
             ready: Some(ready_send),
@@ -445,7 +452,7 @@ impl Steps {
         let tasks = tasks.map(|tasks| {
             let coordinators = job.cluster().coordinators().clone();
             let lease_loop = tasks.clone().run(coordinators, job.session().clone());
-            let active = job.register_tasks(&tasks);
+            let active = job.loops().register(&tasks);
             let lease_loop = async move {
                 let ended = lease_loop.await;
                 drop(active);
@@ -741,7 +748,7 @@ impl Steps {
         self.check_training_loss(true);
         if self.context.trains {
             let samples = self.context.metrics.lock().total_samples();
-            self.job.set_progress(TrainProgress { clock: self.clock, samples });
+            self.job.loops().set_progress(TrainProgress { clock: self.clock, samples });
         }
         let open = self.open();
         if open > 0 && !pipeline.is_finished() {

@@ -5,12 +5,13 @@ use std::io::{self, Cursor, Read};
 use std::time::Duration;
 
 use downpour_checkpoint::store::{Access, Location, Store};
-use downpour_model::labels::{MLFLOW_KEY, MLFLOW_RUN};
 use futures::future::BoxFuture;
 use reqwest::{Body, Certificate, Method, RequestBuilder, StatusCode, Url};
 use serde_json::{Value, json};
 
-/// The run tag that holds the value of [`MLFLOW_KEY`].
+use crate::RunLink;
+
+/// The run tag that holds the value of [`RunLink::key`].
 pub const KEY_TAG: &str = "downpour.key";
 /// The run tag that holds the job's name.
 pub const JOB_TAG: &str = "downpour.job";
@@ -241,12 +242,12 @@ impl Client {
     ) -> BoxFuture<'a, Result<Option<Run>>> {
         Box::pin(async move {
             let is_own = |run: &Run| run.tags.get(JOB_TAG).is_none_or(|name| name == job);
-            if let Some(id) = MLFLOW_RUN.text(labels)
-                && let Some(run) = self.run(id).await?.filter(is_own)
+            let Some(RunLink { key, run }) = RunLink::of(labels) else { return Ok(None) };
+            if let Some(id) = run
+                && let Some(run) = self.run(&id).await?.filter(is_own)
             {
                 return Ok(Some(run));
             }
-            let Some(key) = MLFLOW_KEY.text(labels) else { return Ok(None) };
             let search = json!({
                 "experiment_ids": [self.experiment().await?],
                 "filter": format!("tags.`{KEY_TAG}` = '{key}' and tags.`{JOB_TAG}` = '{job}'"),

@@ -74,17 +74,6 @@ pub static RUN_FILES: Attached<FileIds> = Attached {
 pub static BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Label<u64> = Label::plain("last-import");
-/// The session that has warned of high staleness, for all workers.
-pub static STALENESS_WARNER: Label<u64> = Label::plain("staleness-warner");
-/// The ID of the job's MLflow run.
-pub static MLFLOW_RUN: Label<String> = Label::plain("mlflow-run");
-/// A random key, which the job's MLflow run has as a tag. Unlike the run's ID, it exists while the
-/// server is down, so every checkpoint leads to the run.
-pub static MLFLOW_KEY: Label<String> = Label::plain("mlflow-key");
-/// The name of the worker that creates the MLflow run and sends the job's parameters.
-pub static MLFLOW_OWNER: Label<String> = Label::plain("mlflow-owner");
-/// The name of the worker that sends the training curves to MLflow.
-pub static MLFLOW_WRITER: Label<String> = Label::plain("mlflow-writer");
 
 /// Says which data a program's paths stood for, so that a worker can skip it without opening it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,7 +166,9 @@ impl LabelMap for HashMap<String, String> {
 }
 
 impl<T> Label<T> {
-    const fn json(key: &'static str) -> Self
+    /// Declares a label whose text is JSON.
+    #[must_use]
+    pub const fn json(key: &'static str) -> Self
     where
         T: Serialize + DeserializeOwned,
     {

@@ -1,20 +1,20 @@
-//! Writes and lists the rows of a table outside of training.
+//! Loads pre-trained vectors from files into a table.
 
-use downpour_client::{Assignment, Content};
-use downpour_core::model::spec::Shape;
+use downpour_client::Content;
 use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
 use downpour_data::{Columns, Source, VectorFiles, VectorTarget};
+use downpour_model::ModelSpec;
 
-use super::claims::ReportProgress;
-use super::{Job, ModelSpec, best, resume, with_session_error};
+use super::Job;
+use crate::connection::ReportProgress;
+use crate::lifecycle::record_import;
 use crate::spec::TableHandle;
+use crate::variables::dim_of;
 use crate::{Error, Result};
 
 /// Number of floats that an import collects before it sends them.
 const BATCH_FLOATS: usize = 1 << 20;
-/// A write of up to this many floats is a single push, which costs less than asking every shard.
-const SMALL_WRITE_FLOATS: usize = 1 << 18;
 
 /// The vectors to load into a table. See [`Job::import`].
 #[derive(Clone, Debug, Default)]
@@ -40,140 +40,6 @@ pub struct Import {
     pub rows: u64,
     /// The columns of the table's rows that the vectors replace.
     pub columns: std::ops::Range<u32>,
-}
-
-impl Job {
-    /// Overwrites the rows of `keys`, which must be unique, and resets their optimizer state.
-    /// `values` is row-major with shape `[keys.len(), table.dim()]`. Returns when every in-sync
-    /// replica has the rows. They count as imported, so they never expire and are never evicted.
-    ///
-    /// # Errors
-    /// Fails without changing anything if a key is repeated, a value is not finite, the shape is
-    /// wrong or the rows do not fit. If a server reaches its memory limit meanwhile, some of the
-    /// rows may have been stored.
-    pub fn assign_rows(&self, table: &TableHandle, keys: &[u64], values: &[f32]) -> Result<()> {
-        // A budget that this process has declared would otherwise apply only after the write.
-        self.apply_storage(table.id())?;
-        let state = self.session().state();
-        let budget = state.view.variable(table.id()).and_then(|table| table.spec.row_budget());
-        if budget.is_some() || values.len() > SMALL_WRITE_FLOATS {
-            self.check_room(table, keys)?;
-        }
-        let content = Content::Weights;
-        let write = || self.assign(table, keys, values, content);
-        if values.len() <= SMALL_WRITE_FLOATS {
-            return write();
-        }
-        // Invalid rows must not leave an unfinished import behind.
-        Assignment { variable: table.id(), keys, values, content, imported: true }
-            .check(&state.view)?;
-        self.carry_out(Work::Import(table.name().into()), |_, _| write())
-    }
-
-    /// Overwrites a dense variable with row-major `values`, and resets its optimizer state.
-    ///
-    /// # Errors
-    /// Fails if the job has no such variable, or if the values do not fit it or are not finite.
-    pub fn assign_dense(&self, name: &str, values: &[f32]) -> Result<()> {
-        let session = self.session();
-        let state = session.state();
-        let found = state.variable_named(name).map(|found| (found.id, &found.spec.shape));
-        let Some((variable, Shape::Dense(dense))) = found else {
-            return Err(Error::usage(format!("the job has no dense variable {name:?}")));
-        };
-        let keys = &Vec::from_iter(0..u64::from(dense.blocks()));
-        let assignment =
-            Assignment { variable, keys, values, content: Content::Weights, imported: false };
-        self.cluster().block_on_interruptible(async {
-            with_session_error(session, self.assign_in_turn(assignment).await).await
-        })
-    }
-
-    /// Passes all stored rows of a table to `each`, about 512 KiB at a time: their keys, and their
-    /// weights with shape `[keys.len(), table.dim()]`. Rows that were never written are not listed.
-    ///
-    /// # Errors
-    /// Fails if a shard does not respond within the job's `timeout`.
-    pub fn scan_rows(
-        &self,
-        table: &TableHandle,
-        mut each: impl FnMut(&[u64], &[f32]),
-    ) -> Result<()> {
-        let mut scan = self.session().scan(table.id());
-        while let Some(page) = self.cluster().block_on_interruptible(scan.next())? {
-            let piece = super::Piece::from(page).without_state(table.dim() as usize);
-            each(&piece.keys, &piece.values);
-        }
-        Ok(())
-    }
-
-    /// Validates pre-trained vectors for a table, and changes nothing. IDs become keys as in
-    /// training, by the job's stored schema. `progress` receives the number of rows checked so far.
-    ///
-    /// # Errors
-    /// Fails if the job has no such table or does not say how its IDs are hashed, if the rows
-    /// exceed the table's budget or the servers' memory, and as [`VectorFiles::check`] does.
-    pub fn import(
-        &self,
-        table: &str,
-        mut options: ImportOptions,
-        progress: impl FnMut(u64),
-    ) -> Result<Import> {
-        let state = self.session().state();
-        let handle = self.existing_table(table).map_err(|_| {
-            let tables =
-                state.view.variables.iter().filter(|variable| super::dim_of(&variable.spec) > 0);
-            let tables: Vec<&str> = tables.map(|variable| variable.spec.name.as_str()).collect();
-            Error::usage(format!(
-                "job {:?} has no table {table:?}; its tables are: {}",
-                state.view.spec.name,
-                tables.join(", ")
-            ))
-        })?;
-        // A warm start that ends later would overwrite the imported rows.
-        self.finish_warm_start()?;
-        let model = self.model()?;
-        let layout = model
-            .row_layout(table, handle.dim())
-            .filter(|&(_, dim)| dim > 0 && !options.whole_rows);
-        let columns = layout.map_or(0, |(linear, _)| linear)..handle.dim();
-        let mut target = match options.keys {
-            true => VectorTarget {
-                id_columns: vec!["keys".into(), "key".into()],
-                ..VectorTarget::default()
-            },
-            false => hashing(&model, table, options.feature.as_deref())?,
-        };
-        target.id_columns.extend([table, "id", "ids"].map(String::from));
-        target.width = columns.len();
-        options.files.columns = Columns::Many(options.files.columns).expand()?;
-        let keys = options.files.check(&target, progress)?;
-        self.check_room(&handle, &keys)?;
-        let rows = keys.len() as u64;
-        Ok(Import { job: self.clone(), table: handle, files: options.files, target, rows, columns })
-    }
-
-    fn check_room(&self, table: &TableHandle, keys: &[u64]) -> Result<()> {
-        self.cluster().block_on_interruptible(self.session().check_import(table.id(), keys))
-    }
-
-    fn assign(
-        &self,
-        table: &TableHandle,
-        keys: &[u64],
-        values: &[f32],
-        content: Content,
-    ) -> Result<()> {
-        let assignment = Assignment { variable: table.id(), keys, values, content, imported: true };
-        self.cluster().block_on_interruptible(self.assign_in_turn(assignment))
-    }
-
-    /// Overwrites values, and makes the steps that were pulled ahead see them.
-    async fn assign_in_turn(&self, assignment: Assignment<'_>) -> Result<()> {
-        let assigned = self.session().assign(assignment).await;
-        self.asynchrony().lock().note_assignment();
-        Ok(assigned?)
-    }
 }
 
 /// Returns how training turns IDs into the keys of a table.
@@ -216,16 +82,53 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
 }
 
 impl Import {
+    /// See [`Job::import`].
+    pub(super) fn new(
+        job: &Job,
+        table: &str,
+        mut options: ImportOptions,
+        progress: impl FnMut(u64),
+    ) -> Result<Self> {
+        let state = job.session().state();
+        let handle = job.existing_table(table).map_err(|_| {
+            let tables = state.view.variables.iter().filter(|variable| dim_of(&variable.spec) > 0);
+            let tables: Vec<&str> = tables.map(|variable| variable.spec.name.as_str()).collect();
+            Error::usage(format!(
+                "job {:?} has no table {table:?}; its tables are: {}",
+                state.view.spec.name,
+                tables.join(", ")
+            ))
+        })?;
+        // A warm start that ends later would overwrite the imported rows.
+        job.finish_warm_start()?;
+        let model = job.model_record().model()?;
+        let layout = model
+            .row_layout(table, handle.dim())
+            .filter(|&(_, dim)| dim > 0 && !options.whole_rows);
+        let columns = layout.map_or(0, |(linear, _)| linear)..handle.dim();
+        let mut target = match options.keys {
+            true => VectorTarget {
+                id_columns: vec!["keys".into(), "key".into()],
+                ..VectorTarget::default()
+            },
+            false => hashing(&model, table, options.feature.as_deref())?,
+        };
+        target.id_columns.extend([table, "id", "ids"].map(String::from));
+        target.width = columns.len();
+        options.files.columns = Columns::Many(options.files.columns).expand()?;
+        let keys = options.files.check(&target, progress)?;
+        job.variables().check_room(&handle, &keys)?;
+        let rows = keys.len() as u64;
+        Ok(Self { job: job.clone(), table: handle, files: options.files, target, rows, columns })
+    }
+
     /// Takes a checkpoint if the job has periodic ones, because no worker may be running to take
     /// the next. Returns the checkpoint's name.
     ///
     /// # Errors
-    /// Fails as [`Job::save`] does.
+    /// Fails as [`Checkpointer::save`](crate::Checkpointer::save) does.
     pub fn save(&self) -> Result<Option<String>> {
-        let Some(uri) = self.job.periodic_location()? else { return Ok(None) };
-        let cluster = self.job.cluster();
-        let job = self.job.session().job();
-        Ok(Some(cluster.block_on(resume::save(cluster.coordinators(), job, &uri))??))
+        self.job.checkpointer().save_periodic()
     }
 
     /// Writes the vectors to the table and resets the optimizer state of their rows. `progress`
@@ -237,8 +140,8 @@ impl Import {
     /// written, and the job cannot be trained, evaluated or exported until the import is repeated.
     pub fn run(&self, mut progress: impl FnMut(u64)) -> Result<()> {
         let work = Work::Import(self.table.name().into());
-        self.job.carry_out(work, |_, report| self.write(report, &mut progress))?;
-        best::record_import(&self.job)
+        self.job.connection().carry_out(work, |_, report| self.write(report, &mut progress))?;
+        record_import(self.job.connection())
     }
 
     fn write(&self, report: ReportProgress<'_>, mut progress: impl FnMut(u64)) -> Result<()> {
@@ -252,7 +155,7 @@ impl Import {
             keys.extend(rows.keys);
             values.extend(rows.values);
             if values.len() >= BATCH_FLOATS || read == self.rows {
-                self.job.assign(
+                self.job.variables().assign(
                     &self.table,
                     &std::mem::take(&mut keys),
                     &std::mem::take(&mut values),

@@ -152,7 +152,7 @@ impl Features {
     /// deliberately uses other inputs, such as pre-training or scoring rows without labels.
     ///
     /// By default, the first training loop stores its schema with the job, and later training and
-    /// evaluation loops fail if theirs differs. See [`Job::model`](crate::Job::model).
+    /// evaluation loops fail if theirs differs. See [`ModelRecord`](crate::ModelRecord).
     #[must_use]
     pub fn unchecked(mut self) -> Self {
         self.unchecked = true;

@@ -51,7 +51,7 @@ impl Steps {
         }
         if data.options().trains && !self.job.stopping() {
             // The sample may have had only the zeros and ones of a rare count.
-            self.job.store_objectives(data)?;
+            self.job.model_record().store_objectives(data)?;
         }
         if self.job.stopping() || !(self.finished_by_us || self.start_position.done) {
             return Ok(());

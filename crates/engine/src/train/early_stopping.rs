@@ -7,8 +7,8 @@ use downpour_core::setting::Setting;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::job::{Every, unversioned};
-use crate::spec::Paths;
+use crate::records::unversioned;
+use crate::spec::{Every, Paths};
 use crate::{Error, Result};
 
 /// A plateau does not lower a learning rate by this much or less. This is PyTorch's default `eps`.

@@ -3,7 +3,7 @@
 use downpour_client::Session;
 use downpour_data::{Dataset, Part, Split};
 
-use crate::job::Tasks;
+use crate::tasks::Tasks;
 
 /// The highest fraction of an epoch that an estimate may reach before the epoch has ended.
 const FRACTION_MAX: f64 = 0.999;

@@ -9,9 +9,10 @@ use downpour_data::{CheckOptions, DataCheck};
 use super::reader::Assignment;
 use super::sharing::{Share, Sharing};
 use super::{LoopOptions, Step, Steps, TrainBuilder};
-use crate::job::{Job, ReadOptions, StartPosition};
+use crate::job::Job;
 use crate::metrics::{Objective, Report, Scorer};
 use crate::spec::{Features, Layout, Source};
+use crate::tasks::{ReadOptions, StartPosition};
 use crate::{Error, Result};
 
 /// Number of batches to prefetch.
@@ -70,7 +71,7 @@ impl Job {
 
 impl EvaluateBuilder {
     /// Sets the objective of labels that name none in the schema. Default: the one in the job's
-    /// [signature](Job::signature), or else binary if all values of the label are 0 or 1.
+    /// [signature](crate::ModelRecord::signature), or else binary if all values of the label are 0 or 1.
     pub fn objective(self, objective: Objective) -> Self {
         Self { objective: Some(objective), ..self }
     }
@@ -105,7 +106,7 @@ impl EvaluateBuilder {
     /// # Errors
     /// Returns [`Error::Usage`] if a training step of this job is open.
     pub fn start(self) -> Result<Evaluation> {
-        if self.steps.job.open_steps().load(Ordering::Relaxed) > 0 {
+        if self.steps.job.loops().open_steps().load(Ordering::Relaxed) > 0 {
             return Err(Error::usage(
                 "cannot evaluate while a training step is open, because evaluation overwrites \
                  the dense weights; push or drop the step first",
@@ -124,12 +125,12 @@ impl EvaluateBuilder {
         self.steps.job.wait_for_pushes()?;
         // After a stop signal, the first step reports it.
         if !self.steps.job.stopping() {
-            self.steps.job.require_whole_model()?;
+            self.steps.job.connection().require_whole_model()?;
         }
         let (layout, data) = self.steps.check_data()?;
         let mut scorer = Scorer::new(&layout.schema, self.objective);
         if !self.steps.job.stopping() {
-            scorer.follow(&self.steps.job.signature()?);
+            scorer.follow(&self.steps.job.model_record().signature()?);
         }
         if self.is_sampled {
             scorer.expect_sampled_data()?;

@@ -8,8 +8,9 @@ use downpour_data::stream::Start;
 use downpour_model::labels::INHERITED_POSITIONS;
 
 use super::{TrainBuilder, Validation};
-use crate::job::{StartPosition, TaskSource, Tasks, ValidationPlan, data_id};
+use crate::records::data_id;
 use crate::spec::{Layout, StreamSource};
+use crate::tasks::{StartPosition, TaskSource, Tasks, ValidationPlan};
 use crate::{Error, Result};
 
 /// Why a job is saved once a loop has joined its stream.
@@ -63,7 +64,7 @@ impl TrainBuilder {
             );
         }
         // A warm start does not count, because it may leave a part of the model random.
-        let is_trained = queue.clock.max(self.job.progress().clock) > 0;
+        let is_trained = queue.clock.max(self.job.loops().progress().clock) > 0;
         if stream.options.has_limit() && !is_gated && is_trained {
             return Ok(Some(FirstSave::Approved));
         }
@@ -79,9 +80,9 @@ impl TrainBuilder {
         first_save: Option<FirstSave>,
     ) -> Result<()> {
         let Some(stream) = self.stream() else { return self.record_phase() };
-        if self.job.is_warm_started()? {
+        if self.job.warm_starter().is_warm_started()? {
             let opened = stream.open(&layout.schema)?;
-            let all = self.job.labels().get_attached(&INHERITED_POSITIONS)?;
+            let all = self.job.connection().labels().get_attached(&INHERITED_POSITIONS)?;
             let is_new = self.job.status()?.task_queue.is_none_or(|queue| queue.clock == 0);
             if all.is_none() && is_new && stream.options.source.start == Start::Earliest {
                 tracing::warn!(
@@ -92,13 +93,17 @@ impl TrainBuilder {
                 );
             }
             let inherited = all.into_iter().flatten().find(|position| position.data == opened.id());
-            tasks.settle(&self.job, None, inherited.or_else(|| opened.latest.map(Into::into)))?;
+            tasks.settle(
+                self.job.connection(),
+                None,
+                inherited.or_else(|| opened.latest.map(Into::into)),
+            )?;
         }
         let Some(reason) = first_save else { return Ok(()) };
         let approves = reason == FirstSave::Approved;
-        self.job.save_run(approves)?;
+        self.job.checkpointer().save_run(approves)?;
         if approves {
-            tasks.settle(&self.job, Some(stream.options.limits()), None)?;
+            tasks.settle(self.job.connection(), Some(stream.options.limits()), None)?;
         }
         Ok(())
     }
@@ -110,7 +115,10 @@ impl TrainBuilder {
             return Ok(false);
         };
         // After a stop signal, the loop has no steps.
-        if self.job.stopping() || paths.stream.is_some() || !self.job.pin_to_run(&paths)? {
+        if self.job.stopping()
+            || paths.stream.is_some()
+            || !self.job.data_record().pin_to_run(&paths)?
+        {
             return Ok(false);
         }
         *dataset = Arc::new(paths.files(&layout.schema)?);
@@ -134,12 +142,12 @@ impl TrainBuilder {
                 opened: stream.open(&layout.schema)?,
                 options: &stream.options,
                 defers_limits: first_save == Some(FirstSave::Approved),
-                defers_start: self.job.is_warm_started()?,
+                defers_start: self.job.warm_starter().is_warm_started()?,
             },
             None => TaskSource::Dataset(dataset.as_ref()),
         };
         let joined = Tasks::join(
-            &self.job,
+            self.job.loops(),
             &self.read_options,
             source,
             self.visit,

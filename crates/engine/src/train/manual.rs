@@ -14,8 +14,10 @@ use super::step::{Context, GradientSource, NOT_FINITE};
 use super::{OnNonFinite, traces};
 use crate::Result;
 use crate::batch::{TableGradient, pull};
-use crate::job::{Job, TrainProgress, with_session_error};
+use crate::connection::with_session_error;
+use crate::job::Job;
 use crate::spec::TableHandle;
+use crate::tasks::TrainProgress;
 
 /// A loop of [`pull`](ManualLoop::pull) and [`push`](ManualLoop::push) calls, returned by
 /// [`Job::manual_loop`]. Each step sees all of this worker's earlier pushes.
@@ -49,12 +51,12 @@ impl Job {
     pub(super) fn start_own_loop(&self) -> Result<(MetricsLogger, u64)> {
         self.optimizers().require_schedules_in_steps("a loop on the program's own batches")?;
         self.finish_warm_start()?;
-        self.require_whole_model()?;
-        self.apply_optimizers()?;
-        self.schedule_checkpoints()?;
+        self.connection().require_whole_model()?;
+        self.optimizers().apply()?;
+        self.checkpointer().schedule_checkpoints()?;
         self.optimizers().set_plateau_scale(1.0);
-        let TrainProgress { clock, samples } = self.progress();
-        self.tracker().start_loop(self, clock, serde_json::Value::Null);
+        let TrainProgress { clock, samples } = self.loops().progress();
+        self.log_loop_start(clock, None);
         let every = super::TrainBuilder::LOG_EVERY_DEFAULT;
         Ok((MetricsLogger::new((None, false), every, self, (clock, samples), None)?, clock))
     }
@@ -170,7 +172,7 @@ impl ManualLoop {
         }
         self.clock += 1;
         let samples = self.context.metrics.lock().total_samples();
-        self.job.set_progress(TrainProgress { clock: self.clock, samples });
+        self.job.loops().set_progress(TrainProgress { clock: self.clock, samples });
         self.context.metrics.lock().write_due(&self.context.session, false)?;
         self.run(async |this| {
             let waiting = span.child("wait");

@@ -13,8 +13,12 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::pipeline::PushStats;
-use crate::job::{Asynchrony, Every, Job, LrScales, Optimizers, Tracker};
+use crate::asynchrony::Asynchrony;
+use crate::events::{Events, Interval, MetricEvent};
+use crate::job::Job;
 use crate::metrics::Mean;
+use crate::spec::Every;
+use crate::variables::{LrScales, Optimizers};
 use crate::{Error, NonFinite, Result};
 
 /// Statistics of the pushed gradients of either tables or dense variables.
@@ -116,8 +120,9 @@ pub(crate) struct MetricsLogger {
     every: Every,
     /// The epoch of the latest step, counted from 0.
     epoch: u64,
-    optimizers: Optimizers,
-    tracker: Tracker,
+    /// `None` if the logger is disabled.
+    optimizers: Option<Optimizers>,
+    events: Events,
     /// The progress in epochs and the learning rate multipliers of the last step.
     rate_inputs: (f32, LrScales),
     /// The number of steps so far, and how many of them did not change the model.
@@ -245,8 +250,8 @@ impl MetricsLogger {
         Ok(Self {
             file: file.transpose()?,
             every,
-            optimizers: job.optimizers().clone(),
-            tracker: job.tracker().clone(),
+            optimizers: Some(job.optimizers().clone()),
+            events: job.events().clone(),
             asynchrony: job.asynchrony().clone(),
             planned_samples,
             window: Window::new(clock),
@@ -264,8 +269,8 @@ impl MetricsLogger {
             file: None,
             every: Every::Steps(u64::MAX),
             epoch: 0,
-            optimizers: Optimizers::default(),
-            tracker: Tracker::default(),
+            optimizers: None,
+            events: Events::default(),
             rate_inputs: Default::default(),
             idle_steps: (0, 0),
             warned_of_idle_steps: false,
@@ -303,7 +308,7 @@ impl MetricsLogger {
     /// Records a step whose gradients have been computed.
     pub(crate) fn step(&mut self, step: &StepRecord) {
         self.clock = step.clock + 1;
-        self.tracker.set_clock(self.clock);
+        self.events.emit(&MetricEvent::Stepped { clock: self.clock });
         if step.samples > 0 {
             self.skipped_in_a_row = 0;
         }
@@ -334,7 +339,8 @@ impl MetricsLogger {
         let (steps, idle) = &mut self.idle_steps;
         *steps += 1;
         let now = ScheduleTime { clock, epoch: epoch.into() };
-        let Some(problem) = self.optimizers.why_idle(&session.state().view, now) else { return };
+        let Some(optimizers) = &self.optimizers else { return };
+        let Some(problem) = optimizers.why_idle(&session.state().view, now) else { return };
         *idle += 1;
         if *idle * 100 > *steps && !std::mem::replace(&mut self.warned_of_idle_steps, true) {
             tracing::warn!("data remains, but {problem}");
@@ -444,8 +450,9 @@ impl MetricsLogger {
         }
         let share = |count: u64| count as f64 / window.gradients.count.max(1) as f64;
         let (clock, (epoch, scales)) = (self.clock.saturating_sub(1), &self.rate_inputs);
-        let [lr_table, lr_dense] =
-            self.optimizers.learning_rates(&session.state().view, clock, *epoch, scales);
+        let [lr_table, lr_dense] = self.optimizers.as_ref().map_or([0.0; 2], |optimizers| {
+            optimizers.learning_rates(&session.state().view, clock, *epoch, scales)
+        });
         let line = MetricsLine {
             clock: self.clock,
             samples: window.samples,
@@ -470,16 +477,17 @@ impl MetricsLogger {
             samples_per_s,
             wall_s: self.started.elapsed().as_secs_f64(),
         };
-        let curves = [
-            ("loss", line.loss),
-            ("epoch", (*epoch > 0.0).then_some(f64::from(*epoch))),
-            ("lr_table", Some(lr_table.into())),
-            ("lr_dense", Some(lr_dense.into())),
-            ("gradient_norm_tables", line.gradient_norm_tables),
-            ("gradient_norm_dense", line.gradient_norm_dense),
-            ("staleness", line.staleness),
-        ];
-        self.tracker.log_curves(self.clock, samples_per_s, &curves);
+        self.events.emit(&MetricEvent::Interval(Interval {
+            clock: self.clock,
+            epoch: (*epoch > 0.0).then_some(f64::from(*epoch)),
+            loss: line.loss,
+            lr_table,
+            lr_dense,
+            gradient_norm_tables: line.gradient_norm_tables,
+            gradient_norm_dense: line.gradient_norm_dense,
+            staleness: line.staleness,
+            samples_per_s,
+        }));
         if let Some((path, file)) = &mut self.file {
             let mut text = serde_json::to_string(&line).unwrap_or_default();
             text.push('\n');

@@ -49,7 +49,7 @@ impl TrainBuilder {
         };
         let name = phase_name(paths.texts(), self.read_options.shuffle_seed());
         let phase = Phase { name, plan: self.plan_id()?, is_inherited: false };
-        let updated = self.job.labels().update(PHASES, |phases| {
+        let updated = self.job.connection().labels().update(PHASES, |phases| {
             let phases = phases.get_or_insert_default();
             if !phases.contains(&phase) {
                 phases.retain(|earlier| earlier.name != name);

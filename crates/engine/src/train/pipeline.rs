@@ -51,9 +51,12 @@ use super::reader::ReaderEvent;
 use super::replay::{Basis, KeysInFlight, Receipt};
 use super::traces;
 use crate::Result;
+use crate::asynchrony::Asynchrony;
 use crate::batch::{PreparedBatch, UniqueKeys, pull};
-use crate::job::{Asynchrony, InFlight, InFlightGuard, LrScales, StepEnd, with_session_error};
+use crate::connection::{InFlight, InFlightGuard, with_session_error};
 use crate::spec::TableHandle;
+use crate::tasks::StepEnd;
+use crate::variables::LrScales;
 pub(super) use scheduler::clock_after;
 use scheduler::{Conditions, Scheduler};
 

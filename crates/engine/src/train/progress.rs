@@ -7,7 +7,7 @@ use std::time::Duration;
 use downpour_client::StepTimes;
 use tokio::sync::watch;
 
-use crate::job::{StepEnd, Tasks};
+use crate::tasks::{StepEnd, Tasks};
 
 /// Number of recent steps used to compute step time percentiles.
 const STEP_TIME_WINDOW: usize = 128;

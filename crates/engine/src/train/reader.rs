@@ -20,8 +20,9 @@ use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
 use crate::batch::PreparedBatch;
-use crate::job::{KnownMarks, NextTask, ReadOptions, TaskRows, Tasks, Warnings};
 use crate::spec::{Layout, StreamSource};
+use crate::tasks::{KnownMarks, NextTask, ReadOptions, TaskRows, Tasks};
+use crate::warnings::Warnings;
 use crate::{Error, Result};
 pub(crate) use known_inputs::KnownInputs;
 use stream::StreamReader;

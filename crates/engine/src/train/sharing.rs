@@ -14,8 +14,9 @@ use downpour_data::DataCheck;
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
-use crate::job::{Job, data_id};
+use crate::job::Job;
 use crate::metrics::Scorer;
+use crate::records::data_id;
 
 /// Each part costs a few requests, and a pull of the dense weights.
 const PART_ROWS_MIN: u64 = 1 << 15;
@@ -66,7 +67,7 @@ impl Share {
         let rows = data.dataset().estimated_rows().unwrap_or(0);
         let parts = (rows / PART_ROWS_MIN).min(PARTS_MAX).min(splits as u64) as u32;
         let is_alone = match sharing {
-            Sharing::Validator(_) => parts < 2 || job.other_workers()?.is_empty(),
+            Sharing::Validator(_) => parts < 2 || job.connection().other_workers()?.is_empty(),
             Sharing::Peer(_) => parts < 2,
             Sharing::Assistant(_) => false,
         };
@@ -80,11 +81,12 @@ impl Share {
             Sharing::Validator(id) | Sharing::Assistant(id) => id,
             Sharing::Peer(id) => mix64(id) ^ inputs,
         });
-        let claim = job.claim(work.clone());
+        let claim = job.connection().claim(work.clone());
         let mut stage = Stage::Scoring(None);
         if !matches!(sharing, Sharing::Assistant(_)) {
             job.cluster().block_on_interruptible(claim.declare(parts, inputs.to_string()))?;
         } else if job
+            .connection()
             .claims()?
             .get(&work)
             .is_none_or(|claim| claim.definition != inputs.to_string())
@@ -118,7 +120,7 @@ impl Share {
             }
             let next = match self.sharing {
                 // The validator has left, and its successor starts again.
-                Sharing::Assistant(id) if !self.job.is_validating(id) => None,
+                Sharing::Assistant(id) if !self.job.loops().is_validating(id) => None,
                 _ => cluster.block_on_interruptible(self.claim.take())?,
             };
             self.stage = match next {

@@ -21,9 +21,12 @@ use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
 use super::pulled_rows::PulledRows;
 use super::replay::PushReplayer;
+use crate::asynchrony::Asynchrony;
 use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
-use crate::job::{Asynchrony, DenseVariable, InFlight, Job, Optimizers};
+use crate::connection::InFlight;
+use crate::job::Job;
 use crate::spec::{Layout, TableHandle};
+use crate::variables::{DenseVariable, Optimizers};
 use crate::{Error, NonFinite, Result};
 
 /// The error in the trace of a step that [`OnNonFinite::Skip`] skips.
@@ -127,12 +130,12 @@ impl Context {
             pulled_rows: Mutex::default(),
             lookup_time: Mutex::default(),
             trains: metrics.is_some(),
-            compresses: metrics.is_some() && job.choose_compression(),
+            compresses: metrics.is_some() && job.network().choose_compression(),
             on_nonfinite: policy,
-            open: if metrics.is_some() { job.open_steps().clone() } else { Arc::default() },
+            open: if metrics.is_some() { job.loops().open_steps().clone() } else { Arc::default() },
             metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
             losses: Mutex::default(),
-            dense: job.dense_variables(),
+            dense: job.variables().dense_variables(),
             optimizers: job.optimizers().clone(),
             skipped: Mutex::default(),
             in_flight: job.in_flight().clone(),
@@ -448,7 +451,7 @@ impl Job {
         let started = Instant::now();
         self.wait_for_pushes()?;
         let options = step.guard.context.pull_options(step.guard.span.traceparent());
-        let rows = self.pull_with(tables, options)?;
+        let rows = self.variables().pull_with(tables, options)?;
         *step.guard.context.lookup_time.lock() += started.elapsed();
         step.guard.context.keep_pulled(tables, &rows);
         Ok(rows)

@@ -14,8 +14,9 @@ use super::backlog::{Backlog, Fingerprints, Undeclared};
 use super::metrics_log::MetricsLogger;
 use super::{Event, ManualLoop, OnNonFinite, Sharing, Step, Steps};
 use crate::batch::{PADDING_KEY, RowCache, Selection, TableGradient};
-use crate::job::{Job, Tasks};
+use crate::job::Job;
 use crate::spec::TableHandle;
+use crate::tasks::Tasks;
 use crate::{Error, Result};
 
 /// The row-major values of each dense variable, in the order given to [`StepState::new`].
@@ -319,7 +320,7 @@ impl StepState {
         let message = format!(
             "job {:?} has finished training with its validation, so the step for a batch that was \
              fetched or accumulated before then is dropped",
-            self.job.job_name()
+            self.job.connection().job_name()
         );
         if self.backlog.delivered() > 0 {
             tracing::warn!("{message}");
@@ -353,7 +354,7 @@ impl StepState {
     /// was left, or the program has failed. It has no effect while a loader runs.
     pub fn return_untrained(&mut self) {
         if let Some(tasks) = self.tasks.take_if(|_| self.backlog.has_batches_to_return())
-            && let Err(error) = tasks.reopen_untrained(&self.job)
+            && let Err(error) = tasks.reopen_untrained(self.job.connection())
         {
             tracing::warn!("cannot return the last batches, so this epoch skips them: {error}");
         }
@@ -515,7 +516,7 @@ impl StepState {
         // A gradient shows that its variable is trained, even if another worker leaves it frozen.
         let table_ids = tables.iter().map(|gradient| gradient.table.id());
         let trained = table_ids.chain(dense.iter().map(|(id, _)| *id));
-        self.job.declare_frozen(trained.map(|id| (id, false)))?;
+        self.job.optimizers().declare_frozen(trained.map(|id| (id, false)))?;
         if let Some(mut step) = self.step.take() {
             if step.samples == 0 {
                 step.samples = samples;

@@ -16,8 +16,12 @@ use serde_json::{Value, json};
 
 use super::early_stopping::{BestScore, Decision, Observed, Rates, State, Validation};
 use super::{Sharing, Step, Steps, TrainBuilder};
-use crate::job::{BestModel, Job, Tasks, ValidationPlan, versioned_id};
+use crate::events::MetricEvent;
+use crate::job::Job;
+use crate::lifecycle::BestModel;
+use crate::records::versioned_id;
 use crate::spec::Source;
+use crate::tasks::{Tasks, ValidationPlan};
 use crate::{Error, Result};
 
 /// What a training loop must do next. Returned by [`Steps::next_event`].
@@ -87,7 +91,8 @@ impl TrainBuilder {
     pub(super) fn validation_plan(&self) -> Result<Option<ValidationPlan>> {
         let Some(validation) = &self.options.validation else { return Ok(None) };
         validation.check()?;
-        let is_pretrained = self.job.progress().clock > 0 || self.job.is_warm_started()?;
+        let is_pretrained =
+            self.job.loops().progress().clock > 0 || self.job.warm_starter().is_warm_started()?;
         Ok(Some(ValidationPlan {
             every: validation.every,
             at_end: validation.keeps_best(),
@@ -121,7 +126,7 @@ impl Validator {
                 Setting::RestartSchedule
             );
         }
-        let best = BestModel::new(job, &tasks);
+        let best = job.best_model(&tasks);
         Ok(Self {
             options,
             tasks,
@@ -304,7 +309,8 @@ impl Steps {
             Observed { clock, epoch, import: best_model.last_import()?, rates: rates(&self.job) };
         let Decision { metric, value, improved, stop, forgot_best, rate_exhausted } =
             state.observe(options, &line.clone().into(), observed)?;
-        self.job.tracker().log_validation(&json!(line), clock, improved);
+        let report = json!(line);
+        self.job.events().emit(&MetricEvent::Validated { clock, report, is_best: improved });
         if let Some(reason) = forgot_best {
             tracing::warn!(clock, "forgetting the earlier best score, because {reason}");
         }
@@ -386,7 +392,7 @@ pub(super) async fn changed(job: &Job, validator: Option<&Validator>) -> Option<
     };
     let id = tasks.validation_id();
     let assists = options.as_ref().is_some_and(|options| options.assists) && id != *assisted;
-    let declared = async { job.claim(Work::Evaluation(id?)).declared().await.ok() };
+    let declared = async { job.connection().claim(Work::Evaluation(id?)).declared().await.ok() };
     tokio::select! {
         biased;
         () = tasks.validation_changed(view.phase, id) => None,

@@ -81,7 +81,10 @@ fn scales_and_optimizer_changes_apply_from_the_next_push() -> TestResult {
     let job = cluster.job("rates").options(&with_shards(2))?.open()?;
     let features = Features::new().one("user", &job.table("user", Table::dim(1))?).label("click");
     let sum = job.dense(&[("sum".into(), vec![1])], &[&[0.0]], Sgd::lr(1.0))?[0].0;
-    assert!(job.set_lr_scale("sum", -1.0).is_err() && job.set_lr_scale("other", 1.0).is_err());
+    assert!(
+        job.optimizers().set_lr_scale("sum", -1.0).is_err()
+            && job.optimizers().set_lr_scale("other", 1.0).is_err()
+    );
 
     let data = Paths::new([file.path().display().to_string()]);
     let mut steps = job.train(data, features).options(&unshuffled(1))?.start()?;
@@ -89,17 +92,18 @@ fn scales_and_optimizer_changes_apply_from_the_next_push() -> TestResult {
     while let Some(step) = steps.next()? {
         sums.push(step.weights.as_ref().and_then(|weights| weights.values(sum)).unwrap()[0]);
         match step.clock() {
-            1 => job.set_lr_scale("s*", 0.5)?,
-            2 => job.set_optimizer("sum", |old| old.with_base_rate(8.0))?,
+            1 => job.optimizers().set_lr_scale("s*", 0.5)?,
+            2 => job.optimizers().set_optimizer("sum", |old| old.with_base_rate(8.0))?,
             3 | 4 => {
-                job.set_optimizer("sum", |old| OptimizerSpec { frozen: !old.frozen, ..old })?;
+                job.optimizers()
+                    .set_optimizer("sum", |old| OptimizerSpec { frozen: !old.frozen, ..old })?;
             }
             _ => {}
         }
         step.push(0.0, Vec::new(), vec![(sum, vec![-1.0])])?;
     }
     assert_eq!(sums, [0.0, 1.0, 1.5, 5.5, 5.5, 9.5]);
-    assert_eq!(job.optimizer("sum")?, Sgd::lr(8.0).into());
+    assert_eq!(job.optimizers().optimizer("sum")?, Sgd::lr(8.0).into());
     Ok(job.finish()?)
 }
 
@@ -115,7 +119,7 @@ fn custom_metric_lowers_the_rate_and_restores_the_best() -> TestResult {
     let shapes = [("sum".into(), vec![1])];
     let sum = job.dense(&shapes, &[&[0.0]], Sgd::lr(1.0))?[0].0;
     let current = || job.existing_dense(&shapes).map(|values| values[0].1[0]);
-    job.set_lr_scale("sum", 0.5)?;
+    job.optimizers().set_lr_scale("sum", 0.5)?;
 
     let validation = Validation {
         monitor: Some("gain:max".parse()?),
@@ -143,7 +147,7 @@ fn custom_metric_lowers_the_rate_and_restores_the_best() -> TestResult {
                     assert_eq!(best.existing_dense(&shapes)?[0].1, [1.0]);
                     best.finish()?;
                 } else if validated.len() == 5 {
-                    job.set_optimizer("sum", |old| old.with_base_rate(4.0))?;
+                    job.optimizers().set_optimizer("sum", |old| old.with_base_rate(4.0))?;
                 }
                 steps.validated(&BTreeMap::from([("gain", gain)]))?;
             }
@@ -151,6 +155,10 @@ fn custom_metric_lowers_the_rate_and_restores_the_best() -> TestResult {
     }
     assert_eq!(validated, [0.5, 1.0, 1.5, 2.0, 2.25]);
     assert_eq!((current()?, steps.validation_summary().stopped_early), (1.0, true));
-    assert_eq!(job.optimizer("sum")?, Sgd::lr(4.0).into(), "the restore keeps the change");
+    assert_eq!(
+        job.optimizers().optimizer("sum")?,
+        Sgd::lr(4.0).into(),
+        "the restore keeps the change"
+    );
     Ok(job.finish()?)
 }

@@ -88,7 +88,7 @@ impl Counter {
         let mut steps = self.start(epochs)?;
         train(&mut steps, usize::MAX)?;
         steps.finish()?;
-        Ok(self.job.save()?.ok_or("checkpoints are not configured")?)
+        Ok(self.job.checkpointer().save()?.ok_or("checkpoints are not configured")?)
     }
 
     /// Returns how often each sample was trained.
@@ -134,7 +134,7 @@ fn rollback_retrains_what_the_checkpoint_lacks() -> TestResult {
     // A restore replaces the job, so whichever request meets the old job first fails.
     assert!(matches!(interrupted, Err(Error::Cluster(_))), "{interrupted:?}");
     drop(steps);
-    assert!(counter.job.was_recreated(), "the whole job is restored");
+    assert!(counter.job.connection().was_recreated(), "the whole job is restored");
     drop(counter);
 
     let counter = workspace.open(&processes)?;
@@ -184,7 +184,7 @@ fn clean_stops_and_restores_repeat_no_row() -> TestResult {
                 assert_eq!(counter.counts()?, [2.0; ROWS]);
             }
         }
-        counter.job.save()?;
+        counter.job.checkpointer().save()?;
         counter.job.finish()?;
     }
     Ok(())

@@ -114,10 +114,10 @@ fn export_job(job: &Job) -> downpour_predict::Result<()> {
     let checkpoints = tempfile::tempdir().unwrap();
     let export = tempfile::tempdir().unwrap();
     let uri = format!("file://{}", checkpoints.path().display());
-    job.save_to(&uri).unwrap();
+    job.checkpointer().save_to(&uri).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let catalog = Catalog::new(Store::open(&uri, Access::Read)?);
-        let manifest = catalog.latest(&job.job_name()).await?.manifest;
+        let manifest = catalog.latest(&job.connection().job_name()).await?.manifest;
         let options = Options { weights_only: true, ..Options::default() };
         downpour_predict::export::write(&catalog, manifest, export.path(), options).await?;
         Ok(())
@@ -135,7 +135,7 @@ fn unfinished_warm_start_or_import_is_not_a_model() {
         for error in [
             export_job(&job).unwrap_err().to_string(),
             cluster.saved_model("job:warm-0").err().unwrap().to_string(),
-            job.require_whole_model().unwrap_err().to_string(),
+            job.connection().require_whole_model().unwrap_err().to_string(),
         ] {
             assert!(error.contains(cause), "{error}");
         }
@@ -155,7 +155,7 @@ fn unfinished_warm_start_or_import_is_not_a_model() {
 
     std::fs::write(&file, vectors).unwrap();
     import.run(|_| ()).unwrap();
-    job.require_whole_model().unwrap();
+    job.connection().require_whole_model().unwrap();
     export_job(&job).unwrap();
 }
 
@@ -181,10 +181,11 @@ fn interrupted_warm_start_is_redone_while_others_wait() {
             let table = job.table("t", Table::dim(8)).unwrap();
             job.finish_warm_start().unwrap();
             let mut rows = BTreeMap::new();
-            job.scan_rows(&table, |keys, values| {
-                rows.extend(keys.iter().copied().zip(values.chunks(8).map(<[f32]>::to_vec)));
-            })
-            .unwrap();
+            job.variables()
+                .scan_rows(&table, |keys, values| {
+                    rows.extend(keys.iter().copied().zip(values.chunks(8).map(<[f32]>::to_vec)));
+                })
+                .unwrap();
             assert!(
                 rows.keys().eq(&keys) && rows.into_values().flatten().eq(values.iter().copied())
             );

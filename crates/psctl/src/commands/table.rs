@@ -137,7 +137,8 @@ fn import(args: ImportArgs, format: Format) -> anyhow::Result<Imported> {
     if !dry_run {
         // Freeze first, so that running workers cannot change the imported rows.
         if args.freeze {
-            job.set_optimizer(&table, |optimizer| OptimizerSpec { frozen: true, ..optimizer })?;
+            job.optimizers()
+                .set_optimizer(&table, |optimizer| OptimizerSpec { frozen: true, ..optimizer })?;
         }
         let bar = Progress::new(format);
         let imported = import.run(|rows| bar.set("imported", rows, import.rows, "rows"));
@@ -148,7 +149,7 @@ fn import(args: ImportArgs, format: Format) -> anyhow::Result<Imported> {
             print_status!("saved checkpoint {checkpoint}");
         }
     }
-    let frozen = job.optimizer(&table)?.frozen;
+    let frozen = job.optimizers().optimizer(&table)?.frozen;
     job.finish()?;
     let rows = import.rows;
     let dim = import.columns.len();

@@ -11,8 +11,10 @@ use downpour_data::drift::{DriftMonitor, InputProfile, Period};
 use downpour_data::{DataCheck, InputWatcher, Schema};
 use downpour_model::labels::{INPUT_PROFILE, LIST_FEATURES};
 
-use crate::job::{Cluster, Job, Warnings};
+use crate::connection::Cluster;
+use crate::job::Job;
 use crate::spec::Layout;
+use crate::warnings::Warnings;
 use crate::{Error, Result};
 
 /// The forms and the profile of a job's inputs, as the reader of one loop uses them.
@@ -41,7 +43,7 @@ impl KnownInputs {
         layout: &Layout,
         is_stream: bool,
     ) -> Result<()> {
-        job.labels().update(LIST_FEATURES, |features| {
+        job.connection().labels().update(LIST_FEATURES, |features| {
             if layout.checked {
                 return Ok(data.update_forms(features.get_or_insert_default(), is_stream)?);
             }
@@ -71,7 +73,7 @@ impl KnownInputs {
             store: is_checked.then(|| ProfileStore {
                 cluster: job.cluster().clone(),
                 session: job.session().clone(),
-                job_name: job.job_name(),
+                job_name: job.connection().job_name(),
             }),
             session: job.session().clone(),
             warnings: job.warning_log().clone(),

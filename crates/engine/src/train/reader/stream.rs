@@ -11,8 +11,8 @@ use downpour_data::{LabelUse, Objective, Origin, RowOrder, Schema, permutation};
 
 use super::{KnownInputs, Reader, ReaderEvent, ReaderExit, batch_rows};
 use crate::batch::PreparedBatch;
-use crate::job::{KnownMarks, NextTask, StreamTask, TaskRows, Tasks};
 use crate::spec::{StreamSource, wait_for_source};
+use crate::tasks::{KnownMarks, NextTask, StreamTask, TaskRows, Tasks};
 use crate::{Error, Result};
 
 /// The most rows that are shuffled together. The steps of stored tasks depend on it.

@@ -272,7 +272,8 @@ fn step_is_one_trace_from_worker_to_backup() -> Result {
 /// Takes a checkpoint, moves the primary of shard 0, and then stops its new server.
 fn operate(processes: &mut LocalCluster, cluster: &Cluster) -> Result {
     let (job, users) = train(cluster, "ctr", Transport::Framed)?;
-    job.save_to(&format!("file://{}", processes.subdir("checkpoints")?.display()))?;
+    job.checkpointer()
+        .save_to(&format!("file://{}", processes.subdir("checkpoints")?.display()))?;
     let coordinators = Coordinators::parse(&processes.coordinator_addresses())?;
     let moved = async {
         let view = coordinators.job("ctr").await?;

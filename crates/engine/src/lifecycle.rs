@@ -1,0 +1,21 @@
+//! Where a job's model comes from and goes to: joining, resuming, warm starts, checkpoints, the
+//! best model and restores.
+
+mod best;
+mod builder;
+mod checkpoints;
+mod replacement;
+mod restore;
+mod saved;
+mod temporary;
+mod warm_start;
+
+pub(crate) use best::{BestModel, record_import};
+pub use builder::JobBuilder;
+pub(crate) use builder::Joined;
+pub use checkpoints::{Checkpointer, Checkpoints};
+pub use restore::{CheckpointId, ModelVersion};
+pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
+pub(crate) use temporary::TemporaryJob;
+pub use warm_start::WarmStart;
+pub(crate) use warm_start::WarmStarter;

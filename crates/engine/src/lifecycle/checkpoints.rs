@@ -1,0 +1,195 @@
+//! Saves the checkpoints that a job resumes from.
+
+use std::time::Duration;
+
+use downpour_client::{Coordinators, Error, RejectionKind};
+use downpour_core::id::JobId;
+use downpour_proto::v1;
+use tokio::time::sleep;
+
+use super::{best, temporary};
+use crate::connection::{Connection, status};
+use crate::spec::Every;
+
+/// The checkpoint location, schedule and retention of a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Checkpoints {
+    /// The checkpoint location: a directory or `s3://bucket/prefix`. Servers and coordinators must
+    /// be able to access it.
+    pub to: String,
+    /// Interval between the starts of consecutive checkpoints. Steps are those of the fastest
+    /// worker, which the servers report every two seconds.
+    pub every: Every,
+    /// Number of most recent checkpoints to keep. 0 keeps all.
+    pub keep: u32,
+}
+
+/// Interval between attempts to save while another checkpoint is in progress.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Time allowed for a checkpoint to complete.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// Checks that the cluster can write checkpoints to `uri`. A job that goes on with the same
+/// location is not checked again, so that workers can rejoin it while the store is down.
+pub(crate) async fn check_location(
+    coordinators: &Coordinators,
+    name: &str,
+    uri: &str,
+    start_over: bool,
+) -> Result<(), Error> {
+    let schedule =
+        status::fetch(coordinators, name).await?.and_then(|job| job.checkpoints?.schedule);
+    if !start_over && schedule.is_some_and(|schedule| schedule.uri == uri) {
+        return Ok(());
+    }
+    coordinators.check_location(uri).await
+}
+
+/// Takes a checkpoint, waits until it is complete and returns its name. If another checkpoint is in
+/// progress, this one starts after it.
+pub(crate) async fn save(
+    coordinators: &Coordinators,
+    job: JobId,
+    uri: &str,
+) -> Result<String, Error> {
+    completed(coordinators.take_checkpoint(job, uri, true, SAVE_TIMEOUT).await?)
+}
+
+/// Like [`save`], but fails with a conflict if another checkpoint is in progress.
+async fn save_once(coordinators: &Coordinators, job: JobId, uri: &str) -> Result<(), Error> {
+    let name = coordinators.create_checkpoint(job, uri, true).await?.checkpoint;
+    completed(coordinators.wait_for_checkpoint(job, &name, SAVE_TIMEOUT, |_| ()).await?).map(drop)
+}
+
+/// Takes and schedules a job's checkpoints. Returned by
+/// [`Job::checkpointer`](crate::Job::checkpointer).
+#[derive(Clone)]
+pub struct Checkpointer {
+    pub(super) connection: Connection,
+    /// What this process has configured.
+    pub(super) options: Option<Checkpoints>,
+}
+
+impl Checkpointer {
+    /// Schedules periodic checkpoints, if configured. An identical existing schedule is left
+    /// unchanged. Training loops call this when they start.
+    ///
+    /// # Errors
+    /// Fails if the coordinators reject the schedule.
+    pub fn schedule_checkpoints(&self) -> crate::Result<()> {
+        self.options.as_ref().map_or(Ok(()), |checkpoints| self.set_schedule(checkpoints))
+    }
+
+    /// Returns the job's checkpoint schedule, if it has one.
+    pub(super) fn schedule(&self) -> crate::Result<Option<v1::CheckpointSchedule>> {
+        let checkpoints =
+            self.connection.cluster().coordinators().checkpoints(self.connection.session().job());
+        let schedule = self.connection.cluster().block_on(checkpoints)??.0.schedule;
+        Ok(schedule.filter(|schedule| !schedule.uri.is_empty()))
+    }
+
+    pub(super) fn set_schedule(
+        &self,
+        Checkpoints { to, every, keep }: &Checkpoints,
+    ) -> crate::Result<()> {
+        let mut schedule = v1::CheckpointSchedule {
+            uri: to.clone(),
+            keep: *keep,
+            ..v1::CheckpointSchedule::default()
+        };
+        match *every {
+            Every::Steps(steps) => schedule.every_steps = steps.max(1),
+            Every::Epochs(epochs) => schedule.every_epochs = epochs.max(1),
+            Every::Time(time) => {
+                schedule.every_ms = time.as_millis().clamp(1, u64::MAX.into()) as u64;
+            }
+        }
+        let coordinators = self.connection.cluster().coordinators();
+        let job = self.connection.session().job();
+        Ok(self
+            .connection
+            .cluster()
+            .block_on(coordinators.schedule_checkpoints(job, schedule))??)
+    }
+
+    /// Takes a checkpoint in the configured location, waits until it is complete and returns its
+    /// name. Returns `None` if checkpoints are not configured.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint cannot be written or does not complete within 15 minutes.
+    pub fn save(&self) -> crate::Result<Option<String>> {
+        self.options.as_ref().map(|checkpoints| self.save_to(&checkpoints.to)).transpose()
+    }
+
+    /// Like [`Self::save`], but writes to the location `to`.
+    ///
+    /// # Errors
+    /// Fails as [`Self::save`] does.
+    pub fn save_to(&self, to: &str) -> crate::Result<String> {
+        let to = temporary::parse_location(to)?;
+        self.connection.wait_for_pushes()?;
+        let coordinators = self.connection.cluster().coordinators();
+        let session = self.connection.session();
+        Ok(self.connection.cluster().block_on(save(coordinators, session.job(), to.uri()))??)
+    }
+
+    /// Returns the location of the job's periodic checkpoints, which an operator may have set.
+    fn periodic_location(&self) -> crate::Result<Option<String>> {
+        let schedule = self.schedule()?;
+        let periodic = schedule.filter(|schedule| schedule.every_epochs != best::NEVER_EPOCHS);
+        Ok(periodic.map(|schedule| schedule.uri))
+    }
+
+    /// Takes a checkpoint if the job has periodic ones, and returns its name.
+    pub(crate) fn save_periodic(&self) -> crate::Result<Option<String>> {
+        let Some(uri) = self.periodic_location()? else { return Ok(None) };
+        let cluster = self.connection.cluster();
+        let job = self.connection.session().job();
+        Ok(Some(cluster.block_on(save(cluster.coordinators(), job, &uri))??))
+    }
+
+    /// Ensures that a checkpoint has the current run, and `with_tasks` its tasks so far, if the job
+    /// has a location. Workers share one, because more would displace older ones.
+    pub(crate) fn save_run(&self, with_tasks: bool) -> crate::Result<()> {
+        let uri = match &self.options {
+            Some(checkpoints) => Some(checkpoints.to.clone()),
+            None => self.periodic_location()?,
+        };
+        let Some(uri) = uri else { return Ok(()) };
+        let location = temporary::parse_location(&uri)?;
+        self.connection.wait_for_pushes()?;
+        let queue = self.connection.status()?.task_queue.unwrap_or_default();
+        let tasks_done = if with_tasks { queue.tasks_done } else { 0 };
+        let coordinators = self.connection.cluster().coordinators();
+        let job = self.connection.session().job();
+        loop {
+            let (checkpoints, _) =
+                self.connection.cluster().block_on(coordinators.checkpoints(job))??;
+            let last = checkpoints.location(location.uri()).and_then(|own| own.complete.as_ref());
+            if last.is_some_and(|last| last.run == queue.run && last.tasks_done >= tasks_done) {
+                return Ok(());
+            }
+            match self.connection.cluster().block_on(save_once(
+                coordinators,
+                job,
+                location.uri(),
+            ))? {
+                Err(Error::Rejected { code: RejectionKind::Conflict, .. }) => {
+                    self.connection.cluster().block_on_interruptible(async {
+                        sleep(RETRY_INTERVAL).await;
+                        self.connection.session().ended().map_or(Ok(()), Err)
+                    })?;
+                }
+                saved => return Ok(saved?),
+            }
+        }
+    }
+}
+
+fn completed(ended: v1::EndedCheckpoint) -> Result<String, Error> {
+    if ended.error.is_empty() {
+        return Ok(ended.checkpoint);
+    }
+    let message = format!("checkpoint {} failed: {}", ended.checkpoint, ended.error);
+    Err(Error::Rejected { what: "save the job", code: RejectionKind::Other, message })
+}

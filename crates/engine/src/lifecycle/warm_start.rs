@@ -1,0 +1,195 @@
+//! Starts a new job from the variables of another model (`docs/guides/warm-start.md`).
+//!
+//! The copy is a claim that is declared before the job has variables. The workers divide its parts.
+//! If a session ends, another repeats its part, which is safe because nothing trains in the
+//! meantime. Checkpoints contain the claim, so a restored job is not started again.
+
+mod copier;
+mod overlap;
+mod plan;
+mod positions;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use downpour_core::protocol::claims::Work;
+use downpour_core::setting::Setting;
+use downpour_model::ModelSpec;
+use downpour_model::claims::{PinnedSource, WarmStartDefinition, warm_start};
+use parking_lot::Mutex;
+
+use super::JobBuilder;
+use super::saved::{SavedModel, VariableShape};
+use crate::connection::{Connection, status};
+use crate::records::ModelRecord;
+use crate::variables::Variables;
+use crate::{Error, Result};
+use copier::Copier;
+use plan::Plan;
+use positions::Positions;
+
+/// Time that a worker without a source waits for one with a source to start the copy.
+const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Where a new job's variables start from. See [`JobOptions`](crate::options::JobOptions).
+#[derive(Clone, Debug, Default)]
+pub struct WarmStart {
+    /// A job, checkpoint or export, as for [`Cluster::saved_model`](crate::Cluster::saved_model).
+    pub source: String,
+    /// The variables to take: names in which `*` matches any text. A pattern that starts with `!`
+    /// excludes variables. Default: every variable whose name, shape and meaning match.
+    pub variables: Vec<String>,
+    /// Whether to also take variables of another size, or with other inputs or labels, by copying
+    /// the part that both have.
+    pub overlap: bool,
+    /// The new job's model and variables, if they are known in advance. The warm start is then
+    /// checked before the job is created.
+    pub expected: Option<(ModelSpec, BTreeMap<String, VariableShape>)>,
+}
+
+impl WarmStart {
+    fn definition(&self, pinned: Option<PinnedSource>) -> WarmStartDefinition {
+        let Self { source, variables, overlap, .. } = self.clone();
+        WarmStartDefinition { source, variables, overlap, pinned }
+    }
+
+    /// Returns true if the job has finished this warm start. Fails if it has other weights.
+    fn is_done(&self, job: &str, status: Option<&downpour_proto::v1::JobStatus>) -> Result<bool> {
+        let Some(status) = status else { return Ok(false) };
+        let has_variables = status.view.as_ref().is_some_and(|view| !view.variables.is_empty());
+        let origin = match warm_start(&status::claims(status)?)? {
+            None if !has_variables => return Ok(false),
+            None => "already has weights".to_owned(),
+            Some((begun, _)) if begun.source != self.source => {
+                format!("was already warm-started from {}", begun.source)
+            }
+            Some((begun, is_done)) if is_done || begun == self.definition(begun.pinned.clone()) => {
+                return Ok(is_done);
+            }
+            Some(_) => "has begun a warm start with other options".to_owned(),
+        };
+        let restored =
+            status::restored_from(status).map(|(uri, _)| format!(" (restored from {uri})"));
+        Err(Error::usage(format!(
+            "job {job:?}{} {origin}, and a warm start applies only to a new job; choose another \
+             job name, add {} to replace this one, or omit {} to continue it",
+            restored.unwrap_or_default(),
+            Setting::Fresh,
+            Setting::WarmStart
+        )))
+    }
+}
+
+impl JobBuilder {
+    /// Declares the model and the variables that this worker will define, so that a warm start is
+    /// checked before the job is created. Call it after [`JobBuilder::options`].
+    pub fn expect(mut self, model: ModelSpec, shapes: BTreeMap<String, VariableShape>) -> Self {
+        if let Some(warm_start) = &mut self.warm_start {
+            warm_start.expected = Some((model, shapes));
+        }
+        self
+    }
+
+    /// Checks the warm start before the job is created or replaced, and adopts its source's seed.
+    /// Returns the source, if it is read in parts.
+    pub(super) fn check_warm_start(&mut self) -> Result<Option<SavedModel>> {
+        let Some(warm_start) = &self.warm_start else { return Ok(None) };
+        let requested_seed = self.seed.take();
+        let coordinators = self.cluster.coordinators();
+        if !self.start_over {
+            let status = self.cluster.block_on_interruptible(async {
+                if let Some(checkpoints) = &self.checkpoints {
+                    // A warm start that is refused must not take the location from its writer.
+                    self.resume(&checkpoints.to, |_| false).await?;
+                }
+                status::fetch(coordinators, &self.name).await
+            })?;
+            if warm_start.is_done(&self.name, status.as_ref())? {
+                tracing::info!(source = warm_start.source, "the job has finished its warm start");
+                return Ok(None);
+            }
+        }
+        let source = self.cluster.saved_model(&warm_start.source)?;
+        if source.is_job(&self.name) {
+            return Err(Error::usage(format!(
+                "job {:?} cannot be warm-started from itself; choose another job name, or name one \
+                 of its checkpoints as the source",
+                self.name
+            )));
+        }
+        if let Some((model, variables)) = &warm_start.expected {
+            Plan::new(warm_start, &source, model, variables)?;
+        }
+        self.seed_if_new = source.seed();
+        // The marks of a shard are valid only for the same keys.
+        if let Some((_, manifest)) = source.checkpoint() {
+            self.shards_if_new = manifest.job.shards;
+            if let Some(shards) = self.shards.filter(|&shards| shards != manifest.job.shards) {
+                // If steps would be repeated, every worker fails here, while the old job is intact.
+                Positions::read(&self.cluster, &source, shards)?;
+            }
+        }
+        if let Some(requested) = requested_seed.filter(|&seed| seed != source.seed()) {
+            tracing::warn!(
+                "job {:?} takes the seed {} of {} in place of {requested}, because the keys \
+                 without a row must keep their values; omit the seed",
+                self.name,
+                source.seed(),
+                source.name()
+            );
+        }
+        // Only the chief replaces a job, and whichever worker copies verifies the source again.
+        if self.worker == 0 && (self.start_over || source.pinned().is_none()) {
+            source.verify()?;
+        }
+        if source.pinned().is_none() {
+            return Ok(None);
+        }
+        source.protect()?;
+        Ok(Some(source))
+    }
+}
+
+impl Job {
+    /// Copies the variables of the warm start together with the other
+    /// workers. Returns at once if the job has no unfinished warm start.
+    ///
+    /// Call it after defining all variables and storing the model. Training loops call it when they
+    /// start.
+    ///
+    /// # Errors
+    /// Fails if the source cannot be read or does not fit the job, if a server is at its memory
+    /// limit, or if the warm start is unfinished and no worker has a source.
+    pub fn finish_warm_start(&self) -> Result<()> {
+        let _protected = self.inner.pinned_source.lock().take();
+        let Some((definition, false)) = warm_start(&self.claims()?)? else { return Ok(()) };
+        let Some(own) = &self.inner.warm_start else {
+            return self.wait_for(Work::WarmStart, UNCLAIMED_TIMEOUT);
+        };
+        let mut opened = None;
+        self.connection.carry_out(Work::WarmStart, |part, report| {
+            let copier = match &mut opened {
+                Some(copier) => copier,
+                none => none.insert(Copier::new(
+                    &self.connection,
+                    variables,
+                    model,
+                    own,
+                    definition.pinned.as_ref(),
+                )?),
+            };
+            copier.copy(part, report)
+        })?;
+        opened.map_or(Ok(()), |copier| copier.log())
+    }
+
+    /// Returns true if the job has a warm start. A stop signal does not interrupt this.
+    pub(crate) fn is_warm_started(&self) -> Result<bool> {
+        let name = self.connection.job_name();
+        let status = self
+            .connection
+            .cluster()
+            .block_on(status::fetch(self.connection.cluster().coordinators(), &name))??;
+        Ok(status::claims(&status.unwrap_or_default())?.get(&Work::WarmStart).is_some())
+    }
+}

@@ -1,0 +1,11 @@
+//! The records that a job stores beside its variables, in the labels of [`downpour_model::labels`].
+//!
+//! Each record has one type here that reads and changes it.
+
+mod data;
+mod inventory;
+mod model;
+
+pub use data::DataRecord;
+pub(crate) use data::{data_id, unversioned, versioned_id};
+pub use model::ModelRecord;

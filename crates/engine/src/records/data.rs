@@ -1,0 +1,137 @@
+//! Keeps a training run on the files and Delta versions that it started with, and records them.
+//!
+//! The versions are part of the data ID in the job's task queue, as in `9f…c3@12`. They are thus
+//! set atomically by the run's first worker, and are in every checkpoint. The list of files is too
+//! long for that. It is an attachment, which is used only if it leads to the same data ID.
+
+use downpour_core::hash::mix64;
+pub(crate) use downpour_core::protocol::task_queue::unversioned;
+use downpour_data::{Dataset, Files, permanent_path};
+use downpour_model::labels::{DELTA_TABLES, FileIds, RUN_FILES, TRAINING_DATA};
+
+use crate::Result;
+use crate::connection::Connection;
+use crate::spec::Paths;
+
+/// Maximum length of [`TRAINING_DATA`]. Every manifest repeats the job's labels.
+const DATA_BYTES_MAX: usize = 32 << 10;
+
+/// Returns a hash that distinguishes `dataset` from other data.
+pub(crate) fn data_id(dataset: &dyn Dataset) -> Result<String> {
+    let sum = dataset.splits()?.iter().fold(0, |sum, split| {
+        // Ignore the directory, which may differ between machines.
+        let file = split.file.rsplit('/').next().unwrap_or_default();
+        // Checkpoints store this hash, so the `Debug` output of `Part` must not change.
+        let text = format!("{file}\n{:?}\n{:?}", split.part, split.rows);
+        text.bytes().fold(sum, |sum, byte| mix64(sum ^ u64::from(byte)))
+    });
+    Ok(format!("{sum:016x}{:016x}", dataset.fingerprint()?))
+}
+
+/// Returns the ID of the data, followed by the versions of its tables.
+pub(crate) fn versioned_id(dataset: &dyn Dataset) -> Result<String> {
+    let versions = dataset.versions().iter().map(|version| format!("@{version}"));
+    Ok(data_id(dataset)? + &versions.collect::<String>())
+}
+
+impl Paths {
+    /// Returns the value of [`TRAINING_DATA`], unless it would be too long.
+    fn to_label(&self) -> Option<Vec<String>> {
+        let files = self.opened()?;
+        let directory = std::env::current_dir().ok()?;
+        let mut tables = files.summary().tables.clone();
+        tables.retain(|(_, version)| files.versions().contains(version));
+        let paths = self.texts().iter().map(|text| permanent_path(text, &directory, &tables));
+        Some(paths.collect())
+            .filter(|paths| TRAINING_DATA.print(Some(paths)).len() <= DATA_BYTES_MAX)
+    }
+
+    /// Switches these paths and their clones to the versions in `id` and to the files among
+    /// `file_ids`, if they then have the data of `id`. Returns the new files if they were switched.
+    pub(crate) fn pin(&self, id: &str, file_ids: Option<FileIds>) -> Option<Files> {
+        let versions =
+            Vec::from_iter(id.split('@').skip(1).filter_map(|version| version.parse().ok()));
+        let latest = self.opened()?;
+        let has_new_files =
+            file_ids.as_ref().is_some_and(|ids| ids.is_proper_subset(latest.file_ids()));
+        let has_new_version = versions != latest.versions();
+        if versions.len() != latest.versions().len() || !(has_new_version || has_new_files) {
+            return None;
+        }
+        let keep = |id| file_ids.as_ref().is_none_or(|ids| ids.contains(id));
+        let files = latest.as_of(&versions, keep).inspect_err(|error| {
+            tracing::warn!("cannot return to the data of the job's current run: {error}");
+        });
+        let files = files
+            .ok()
+            .filter(|files| data_id(files).is_ok_and(|found| found == unversioned(id)))?;
+        if has_new_version {
+            tracing::info!("keeping the table version that the job's run started with");
+        } else {
+            tracing::warn!(
+                "not reading {} new file(s), because the job's current run keeps the files that it \
+                 started with; the next run reads them",
+                latest.summary().files.saturating_sub(files.summary().files)
+            );
+        }
+        self.replace(files.clone());
+        Some(files)
+    }
+}
+
+/// What a job knows of its training data. Returned by
+/// [`Job::data_record`](crate::Job::data_record).
+pub struct DataRecord {
+    pub(super) connection: Connection,
+}
+
+impl DataRecord {
+    pub(crate) fn new(connection: Connection) -> Self {
+        Self { connection }
+    }
+
+    /// Switches `paths` to the data of the job's run, if one is in progress and they have changed
+    /// since its start. Returns true if they were switched.
+    pub(crate) fn pin_to_run(&self, paths: &Paths) -> Result<bool> {
+        let status = self.connection.status()?;
+        let Some(queue) = status.task_queue.filter(|queue| !queue.is_finished()) else {
+            return Ok(false);
+        };
+        // A program that has only looked at a batch may go on to train on more files.
+        let has_begun = queue.samples > 0 || queue.leased > 0;
+        let (Some(plan), Some(latest)) = (queue.plan, paths.opened()) else { return Ok(false) };
+        if versioned_id(&latest).is_ok_and(|id| id == plan.data) {
+            return Ok(false);
+        }
+        let file_ids =
+            if has_begun { self.connection.labels().get_attached(&RUN_FILES)? } else { None };
+        Ok(paths.pin(&plan.data, file_ids).is_some())
+    }
+
+    /// Records the files and the Delta tables of the run that has just been joined.
+    pub(crate) fn record_run(&self, files: Option<&Files>) -> Result<()> {
+        let file_ids = files.map(|files| FileIds::new(files.file_ids()));
+        let recorded = self.connection.labels().set_attached(&RUN_FILES, file_ids.as_ref());
+        if let (Err(error), false) = (recorded, self.connection.stopping()) {
+            tracing::warn!("cannot record the run's files, so add none until it ends: {error}");
+        }
+        let tables = files.map_or(&[][..], |files| &files.summary().tables);
+        let tables = tables.iter().map(|(path, version)| format!("{path}@v{version}"));
+        let tables = Some(Vec::from_iter(tables).join(", ")).filter(|tables| !tables.is_empty());
+        if self.connection.labels().get(DELTA_TABLES)? != tables {
+            self.connection.labels().set(DELTA_TABLES, tables.as_ref())?;
+        }
+        Ok(())
+    }
+
+    /// Records the training data, which exports profile. Data that cannot be recorded removes the
+    /// earlier record. A failure is only logged, because training does not need the record.
+    pub(crate) fn record_paths(&self, paths: Option<Paths>) {
+        let paths = paths.and_then(|paths| paths.to_label());
+        if let Err(error) = self.connection.labels().set(TRAINING_DATA, paths.as_ref())
+            && !self.connection.stopping()
+        {
+            tracing::warn!("cannot record the training data, so exports must name it: {error}");
+        }
+    }
+}

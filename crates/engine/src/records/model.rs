@@ -1,0 +1,225 @@
+//! The model that a job holds. Every training and evaluation loop compares its inputs with the
+//! stored ones.
+
+use std::sync::Arc;
+
+use downpour_core::setting::Setting;
+use downpour_data::{DataCheck, Schema};
+use downpour_model::graph::Graph;
+use downpour_model::labels::{DESCRIPTION, GRAPH, GRAPH_WITHDRAWN};
+use downpour_model::signature::Signature;
+use downpour_model::{ModelSpec, Network};
+use parking_lot::Mutex;
+
+use crate::connection::Connection;
+use crate::connection::labels::Labels;
+use crate::spec::Layout;
+use crate::{Error, Result};
+
+/// What a job's weights mean: the model's description with its signature, and its dense network.
+/// Returned by [`Self::model_record`](crate::Job::model_record).
+#[derive(Clone)]
+pub struct ModelRecord {
+    connection: Connection,
+    /// Names the job or its checkpoint in errors.
+    subject: String,
+    /// The stored description, as last seen.
+    cached: Arc<Mutex<Option<ModelSpec>>>,
+}
+
+impl ModelRecord {
+    /// `checkpoint` is set if the job exists only to evaluate that checkpoint.
+    pub(crate) fn new(connection: Connection, checkpoint: Option<&str>) -> Self {
+        let subject = match checkpoint {
+            Some(checkpoint) => format!("checkpoint {checkpoint}"),
+            None => format!("job {:?}", connection.job_name()),
+        };
+        Self { connection, subject, cached: Arc::default() }
+    }
+
+    pub(crate) fn clear_cache(&self) {
+        *self.cached.lock() = None;
+    }
+
+    fn labels(&self) -> Labels<'_> {
+        self.connection.labels()
+    }
+
+    /// Returns the model stored with the job. It is empty if the job has not been trained. Its
+    /// signature may be older than that of [`Self::signature`].
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn model(&self) -> Result<ModelSpec> {
+        // Once there is a schema, later changes do not affect comparisons.
+        let cached = self.model_in_use();
+        if cached.schema.is_some() { Ok(cached) } else { self.read_model() }
+    }
+
+    fn read_model(&self) -> Result<ModelSpec> {
+        let stored = self.labels().get(DESCRIPTION)?;
+        self.cached.lock().clone_from(&stored);
+        Ok(stored.unwrap_or_default())
+    }
+
+    /// Returns what the job knows about its model's outputs and columns.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn signature(&self) -> Result<Signature> {
+        Ok(self.read_model()?.signature)
+    }
+
+    /// [Merges](Signature::merge) `given` into the job's signature atomically, and returns the
+    /// result. Later checkpoints and exports have it too.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn store_signature(&self, given: &Signature) -> Result<Signature> {
+        let stored = self.labels().despite_stop().update(DESCRIPTION, |stored| {
+            if !given.is_empty() {
+                stored.get_or_insert_default().signature.merge(given);
+            }
+            Ok(())
+        })?;
+        self.cached.lock().clone_from(&stored);
+        Ok(stored.unwrap_or_default().signature)
+    }
+
+    /// Checks that `model` matches the stored one, and changes nothing. Training and evaluation
+    /// loops check their schema themselves; call this first to fail before variables are defined.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Usage`], which lists all [differences](ModelSpec::differences).
+    pub fn check_model(&self, model: &ModelSpec) -> Result<()> {
+        self.compare_models(&self.model()?, model)
+    }
+
+    /// Checks `model` like [`Self::check_model`] and stores it, in one atomic step.
+    ///
+    /// # Errors
+    /// Fails as [`Self::check_model`] does, or if the coordinators reject the request.
+    pub fn store_model(&self, model: &ModelSpec) -> Result<()> {
+        let merged = |mut stored: ModelSpec| -> Result<ModelSpec> {
+            self.compare_models(&stored, model)?;
+            stored.merge(model);
+            Ok(stored)
+        };
+        // Most loops of a process store the same model again, which needs no request.
+        let cached = self.model()?;
+        if merged(cached.clone())? == cached {
+            return Ok(());
+        }
+        let stored = self.labels().update(DESCRIPTION, |stored| {
+            let new = merged(stored.take().unwrap_or_default())?;
+            if new.schema.is_none() {
+                return Err(Error::usage("a model cannot be stored without a schema"));
+            }
+            *stored = Some(new);
+            Ok(())
+        })?;
+        *self.cached.lock() = stored;
+        Ok(())
+    }
+
+    /// Stores the name and schema of a custom model, as [`Self::store_model`] does. Exports contain
+    /// them, so that raw rows can be scored elsewhere.
+    ///
+    /// # Errors
+    /// Fails as [`Self::store_model`] does.
+    pub fn describe(&self, model: &str, schema: &Schema) -> Result<()> {
+        let network = Some(Network::Custom(model.into()));
+        self.store_model(&ModelSpec::new(network, Some(schema.clone())))
+    }
+
+    /// Stores the dense network of a model that is not built in, so that it is in later checkpoints
+    /// (`docs/reference/export-format.md`). `None` removes it.
+    ///
+    /// # Errors
+    /// Fails if the servers have no memory for it, or if the cluster is unreachable.
+    pub fn store_graph(&self, graph: Option<&Graph>) -> Result<()> {
+        // A check depends on its example. Storing only another check would make every following
+        // server load the whole model again.
+        let unchecked = |graph: Graph| Graph { check: None, ..graph };
+        let labels = self.labels().despite_stop();
+        if self.graph()?.map(unchecked) != graph.cloned().map(unchecked) {
+            labels.set_attached(&GRAPH, graph)?;
+        }
+        if labels.get(GRAPH_WITHDRAWN)?.is_some() {
+            labels.set(GRAPH_WITHDRAWN, None)?;
+        }
+        Ok(())
+    }
+
+    /// Removes a stored network that may not fit the weights. Model servers that have it take no
+    /// further checkpoint until [`Self::store_graph`] is called.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable.
+    pub fn withdraw_graph(&self) -> Result<()> {
+        let labels = self.labels().despite_stop();
+        if labels.get(GRAPH.label())?.is_none() {
+            return Ok(());
+        }
+        labels.set(GRAPH_WITHDRAWN, Some(&true))?;
+        labels.set_attached(&GRAPH, None)
+    }
+
+    /// Returns the network that [`Self::store_graph`] has stored.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable.
+    pub fn graph(&self) -> Result<Option<Graph>> {
+        self.labels().despite_stop().get_attached(&GRAPH)
+    }
+
+    /// Checks the schema of a training or evaluation loop.
+    pub(crate) fn check_layout(&self, layout: &Layout) -> Result<()> {
+        model_of(layout).map_or(Ok(()), |model| self.check_model(&model))
+    }
+
+    /// Stores the schema of a training loop.
+    pub(crate) fn store_layout(&self, layout: &Layout) -> Result<()> {
+        model_of(layout).map_or(Ok(()), |model| self.store_model(&model))
+    }
+
+    /// Records which labels are binary in the training data that this worker has seen.
+    pub(crate) fn store_objectives(&self, data: &DataCheck) -> Result<()> {
+        let objectives = data.objectives().into_iter().collect();
+        let seen = Signature { objectives, ..Signature::default() };
+        let known = self.model_in_use().signature;
+        let mut merged = known.clone();
+        merged.merge(&seen);
+        if merged != known {
+            self.store_signature(&seen)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the stored model as this process last saw it.
+    pub(crate) fn model_in_use(&self) -> ModelSpec {
+        self.cached.lock().clone().unwrap_or_default()
+    }
+
+    fn compare_models(&self, stored: &ModelSpec, given: &ModelSpec) -> Result<()> {
+        let differences = stored.differences(given);
+        if differences.is_empty() {
+            return Ok(());
+        }
+        Err(Error::usage(format!(
+            "{} was trained with a different model or schema: {}. Use the job's own \
+             (omit {}), train a new job from these weights with {}, or discard them by \
+             training with {}",
+            self.subject,
+            differences.join("; "),
+            Setting::Model,
+            Setting::WarmStart,
+            Setting::Fresh
+        )))
+    }
+}
+
+fn model_of(layout: &Layout) -> Option<ModelSpec> {
+    let schema = Some(Schema::clone(&layout.schema));
+    layout.checked.then_some(ModelSpec::new(None, schema))
+}
