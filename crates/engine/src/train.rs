@@ -202,6 +202,17 @@ impl TrainBuilder {
     /// [checks](TrainBuilder::label_use), if the data differs from that of the job's other workers, or
     /// if every variable is frozen or has a learning rate of 0. The job is then unchanged.
     pub fn start(mut self) -> Result<Steps> {
+        // The order of the steps, and why:
+        //
+        // 1. Check the options and the data. Nothing changes yet, so a refused loop leaves no trace.
+        // 2. Join the task queue. It is the first change, and decides atomically which data and
+        //    versions the run has. Only then can its files and its checkpoints be recorded.
+        // 3. Apply the optimizers, whose schedules start at the queue's position.
+        // 4. Store the model and its inputs. The warm start matches its source against them.
+        // 5. Finish the warm start and wait for imports, so that no step trains half a model.
+        // 6. Record the data, and settle the run. A stream may take its position from the warm
+        //    start, and its first checkpoint must have the whole model.
+        // 7. Announce the loop with the model and the optimizers as they are now, and start it.
         let first_save = self.prepare_stream()?;
         // The files of a stream are only a sample.
         let finished_paths = self.source.paths().filter(|paths| paths.stream.is_none());

@@ -4,6 +4,7 @@
 //! - [`signature`] says what the model's outputs are, and which side each column describes.
 //! - [`graph`] describes a dense network for scoring, and how to feed it.
 //! - [`labels`] declares the facts that a job stores beside its variables, each with a type.
+//! - [`training_data`] is what a job records about its data.
 //! - [`claims`] tells whether a warm start or an import has left a model incomplete.
 //! - [`export`] reads exports, for both scoring and warm starts.
 //! - [`compare`] words the differences between two models.
@@ -18,6 +19,7 @@ pub mod graph;
 pub mod labels;
 pub mod signature;
 mod spec;
+pub mod training_data;
 
 use std::fmt::Display;
 

@@ -172,7 +172,7 @@ async fn write_to(
     require_finished(&format!("checkpoint {}", manifest.checkpoint), &manifest.claims)?;
     // Invalid labels should fail before the slow part.
     let model = DESCRIPTION.get(&manifest.labels)?.unwrap_or_default();
-    let trained_on = TRAINING_DATA.get(&manifest.labels)?;
+    let trained_on = TRAINING_DATA.get(&manifest.labels)?.and_then(|data| data.paths);
     let mut single_valued = LIST_FEATURES.get(&manifest.labels)?.unwrap_or_default();
     single_valued.retain(|_, is_list| !*is_list);
     let mut warnings = Vec::new();

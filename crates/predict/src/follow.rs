@@ -19,7 +19,7 @@ use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::item_set;
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_model::claims::require_finished;
-use downpour_model::labels::{GRAPH, GRAPH_WITHDRAWN};
+use downpour_model::labels::GRAPH;
 
 use crate::export::{self, Options};
 use crate::ids::IdNetwork;
@@ -353,8 +353,7 @@ impl Follower {
             (options.rows, options.unseen) = (shared.features.row_type, shared.features.unseen);
             // A Python model's network may be in the export only. Another life may have a different
             // network with the same shapes.
-            let fits = shared.features.life == target.life
-                && GRAPH_WITHDRAWN.get(&target.labels)?.is_none();
+            let fits = shared.features.life == target.life && !GRAPH.is_withdrawn(&target.labels);
             let own = || fits.then(|| shared.graph.clone());
             options.graph = options.graph.or_else(own);
         }

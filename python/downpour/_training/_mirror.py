@@ -249,8 +249,8 @@ class Mirror:
             if variable.name.removesuffix("weight") + "bias" in unused:
                 raise UsageError(
                     f"the job has trained {variable.path} together with a bias, which this model "
-                    "lacks; build the model as before (DeepFM and DCNv2 of version 0.1 have "
-                    "batch_norm=False), or start over with fresh=True"
+                    "lacks; build the model as before, for example with batch_norm=False, or start "
+                    "over with fresh=True"
                 )
 
     def define(

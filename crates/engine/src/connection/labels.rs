@@ -3,15 +3,11 @@
 use std::collections::HashMap;
 
 use downpour_client::Coordinators;
-use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::id::JobId;
 use downpour_model::labels::{Attached, Label};
 
 use super::{Connection, status};
 use crate::Result;
-
-/// A text of up to this length is stored in its label, where it needs no server.
-const INLINE_BYTES_MAX: usize = 256;
 
 /// The labels of a job. Every call asks the coordinators, and blocks.
 #[derive(Clone, Copy)]
@@ -59,10 +55,7 @@ impl Labels<'_> {
     pub(crate) fn get_attached<T>(self, attached: &Attached<T>) -> Result<Option<T>> {
         let session = self.connection.session();
         let mut freed = None;
-        while let Some(text) = self.get(attached.label())? {
-            let Some(name) = AttachmentName::parse(&text) else {
-                return Ok(Some(attached.decode(text.as_bytes())?));
-            };
+        while let Some(name) = attached.name(&self.all()?) {
             match self.block_on(async { Ok(session.attachment(name).await) })? {
                 // Another worker has replaced the value since the label was read.
                 Err(downpour_client::Error::NotFound { .. }) if freed != Some(name) => {
@@ -78,11 +71,6 @@ impl Labels<'_> {
     pub(crate) fn set_attached<T>(self, attached: &Attached<T>, value: Option<&T>) -> Result<()> {
         let Some(value) = value else { return self.set(attached.label(), None) };
         let content = attached.encode(value);
-        if content.len() <= INLINE_BYTES_MAX
-            && let Ok(text) = str::from_utf8(&content)
-        {
-            return self.set(attached.label(), Some(&text.into()));
-        }
         let request = self.connection.session().attach(attached.label().key(), content.into());
         self.block_on(async { Ok(request.await.map(drop)?) })
     }

@@ -1,4 +1,4 @@
-//! Keeps a training run on the files and Delta versions that it started with, and records them.
+//! The record of a job's data, which keeps a run on the files and versions that it started with.
 //!
 //! The versions are part of the data ID in the job's task queue, as in `9f…c3@12`. They are thus
 //! set atomically by the run's first worker, and are in every checkpoint. The list of files is too
@@ -7,14 +7,13 @@
 use downpour_core::hash::mix64;
 pub(crate) use downpour_core::protocol::task_queue::unversioned;
 use downpour_data::{Dataset, Files, permanent_path};
-use downpour_model::labels::{DELTA_TABLES, FileIds, RUN_FILES, TRAINING_DATA};
+use downpour_model::labels::{INHERITED_POSITIONS, RUN_FILES, TRAINING_DATA};
+use downpour_model::training_data::{FileIds, Phase, TrainingData};
+use downpour_proto::v1;
 
 use crate::Result;
 use crate::connection::Connection;
 use crate::spec::Paths;
-
-/// Maximum length of [`TRAINING_DATA`]. Every manifest repeats the job's labels.
-const DATA_BYTES_MAX: usize = 32 << 10;
 
 /// Returns a hash that distinguishes `dataset` from other data.
 pub(crate) fn data_id(dataset: &dyn Dataset) -> Result<String> {
@@ -35,15 +34,14 @@ pub(crate) fn versioned_id(dataset: &dyn Dataset) -> Result<String> {
 }
 
 impl Paths {
-    /// Returns the value of [`TRAINING_DATA`], unless it would be too long.
-    fn to_label(&self) -> Option<Vec<String>> {
+    /// Returns paths that name the same data from any directory, and at any later time.
+    fn permanent(&self) -> Option<Vec<String>> {
         let files = self.opened()?;
         let directory = std::env::current_dir().ok()?;
         let mut tables = files.summary().tables.clone();
         tables.retain(|(_, version)| files.versions().contains(version));
         let paths = self.texts().iter().map(|text| permanent_path(text, &directory, &tables));
         Some(paths.collect())
-            .filter(|paths| TRAINING_DATA.print(Some(paths)).len() <= DATA_BYTES_MAX)
     }
 
     /// Switches these paths and their clones to the versions in `id` and to the files among
@@ -117,21 +115,65 @@ impl DataRecord {
         }
         let tables = files.map_or(&[][..], |files| &files.summary().tables);
         let tables = tables.iter().map(|(path, version)| format!("{path}@v{version}"));
-        let tables = Some(Vec::from_iter(tables).join(", ")).filter(|tables| !tables.is_empty());
-        if self.connection.labels().get(DELTA_TABLES)? != tables {
-            self.connection.labels().set(DELTA_TABLES, tables.as_ref())?;
-        }
-        Ok(())
+        let versions = Vec::from_iter(tables);
+        self.update(|data| data.versions.clone_from(&versions))
     }
 
     /// Records the training data, which exports profile. Data that cannot be recorded removes the
     /// earlier record. A failure is only logged, because training does not need the record.
     pub(crate) fn record_paths(&self, paths: Option<Paths>) {
-        let paths = paths.and_then(|paths| paths.to_label());
-        if let Err(error) = self.connection.labels().set(TRAINING_DATA, paths.as_ref())
+        let paths = paths.and_then(|paths| paths.permanent());
+        let mut is_first_attempt = true;
+        let mut earlier = None;
+        let updated = self.update(|data| {
+            if std::mem::take(&mut is_first_attempt) {
+                earlier.clone_from(&data.paths);
+            }
+            // The paths of a worker that starts at the same time are as good. Many workers with
+            // their own files would otherwise retry until each has had its turn.
+            if data.paths == earlier {
+                data.set_paths(paths.clone());
+            }
+        });
+        if let Err(error) = updated
             && !self.connection.stopping()
         {
             tracing::warn!("cannot record the training data, so exports must name it: {error}");
         }
+    }
+
+    /// Records which data the paths of a loop stand for.
+    pub(crate) fn record_phase(&self, phase: &Phase) -> Result<()> {
+        self.update(|data| data.add_phase(phase.clone()))
+    }
+
+    /// Records how far the source of a warm start had read its streams, and its phases before them.
+    pub(crate) fn inherit(
+        &self,
+        positions: Vec<v1::StreamPosition>,
+        phases: Vec<Phase>,
+    ) -> Result<()> {
+        if !positions.is_empty() && !phases.is_empty() {
+            let inherited = phases.into_iter().map(|phase| Phase { is_inherited: true, ..phase });
+            let inherited = Vec::from_iter(inherited);
+            self.update(|data| data.phases.clone_from(&inherited))?;
+        }
+        self.connection.labels().set_attached(&INHERITED_POSITIONS, Some(&positions))
+    }
+
+    /// Returns `None` unless the job was warm-started from a checkpoint.
+    pub(crate) fn inherited_positions(&self) -> Result<Option<Vec<v1::StreamPosition>>> {
+        self.connection.labels().get_attached(&INHERITED_POSITIONS)
+    }
+
+    /// Changes the record by compare-and-set, so that no other worker's change is lost.
+    fn update(&self, mut change: impl FnMut(&mut TrainingData)) -> Result<()> {
+        let updated = self.connection.labels().update(TRAINING_DATA, |stored| {
+            let mut data = stored.take().unwrap_or_default();
+            change(&mut data);
+            *stored = (data != TrainingData::default()).then_some(data);
+            Ok(())
+        });
+        updated.map(drop)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use downpour_core::setting::Setting;
 use downpour_data::{DataCheck, Schema};
 use downpour_model::graph::Graph;
-use downpour_model::labels::{DESCRIPTION, GRAPH, GRAPH_WITHDRAWN};
+use downpour_model::labels::{DESCRIPTION, GRAPH, WITHDRAWN};
 use downpour_model::signature::Signature;
 use downpour_model::{ModelSpec, Network};
 use parking_lot::Mutex;
@@ -17,7 +17,7 @@ use crate::spec::Layout;
 use crate::{Error, Result};
 
 /// What a job's weights mean: the model's description with its signature, and its dense network.
-/// Returned by [`Self::model_record`](crate::Job::model_record).
+/// Returned by [`Job::model_record`](crate::Job::model_record).
 #[derive(Clone)]
 pub struct ModelRecord {
     connection: Connection,
@@ -62,6 +62,17 @@ impl ModelRecord {
         Ok(stored.unwrap_or_default())
     }
 
+    /// Changes the description by compare-and-set, and returns the result.
+    fn update(
+        &self,
+        labels: Labels<'_>,
+        change: impl FnMut(&mut Option<ModelSpec>) -> Result<()>,
+    ) -> Result<ModelSpec> {
+        let stored = labels.update(DESCRIPTION, change)?;
+        self.cached.lock().clone_from(&stored);
+        Ok(stored.unwrap_or_default())
+    }
+
     /// Returns what the job knows about its model's outputs and columns.
     ///
     /// # Errors
@@ -76,14 +87,13 @@ impl ModelRecord {
     /// # Errors
     /// Fails if the coordinators are unreachable.
     pub fn store_signature(&self, given: &Signature) -> Result<Signature> {
-        let stored = self.labels().despite_stop().update(DESCRIPTION, |stored| {
+        let stored = self.update(self.labels().despite_stop(), |stored| {
             if !given.is_empty() {
                 stored.get_or_insert_default().signature.merge(given);
             }
             Ok(())
         })?;
-        self.cached.lock().clone_from(&stored);
-        Ok(stored.unwrap_or_default().signature)
+        Ok(stored.signature)
     }
 
     /// Checks that `model` matches the stored one, and changes nothing. Training and evaluation
@@ -110,7 +120,7 @@ impl ModelRecord {
         if merged(cached.clone())? == cached {
             return Ok(());
         }
-        let stored = self.labels().update(DESCRIPTION, |stored| {
+        self.update(self.labels(), |stored| {
             let new = merged(stored.take().unwrap_or_default())?;
             if new.schema.is_none() {
                 return Err(Error::usage("a model cannot be stored without a schema"));
@@ -118,7 +128,6 @@ impl ModelRecord {
             *stored = Some(new);
             Ok(())
         })?;
-        *self.cached.lock() = stored;
         Ok(())
     }
 
@@ -141,14 +150,10 @@ impl ModelRecord {
         // A check depends on its example. Storing only another check would make every following
         // server load the whole model again.
         let unchecked = |graph: Graph| Graph { check: None, ..graph };
-        let labels = self.labels().despite_stop();
-        if self.graph()?.map(unchecked) != graph.cloned().map(unchecked) {
-            labels.set_attached(&GRAPH, graph)?;
+        if graph.is_some() && self.graph()?.map(unchecked) == graph.cloned().map(unchecked) {
+            return Ok(());
         }
-        if labels.get(GRAPH_WITHDRAWN)?.is_some() {
-            labels.set(GRAPH_WITHDRAWN, None)?;
-        }
-        Ok(())
+        self.labels().despite_stop().set_attached(&GRAPH, graph)
     }
 
     /// Removes a stored network that may not fit the weights. Model servers that have it take no
@@ -157,12 +162,11 @@ impl ModelRecord {
     /// # Errors
     /// Fails if the cluster is unreachable.
     pub fn withdraw_graph(&self) -> Result<()> {
-        let labels = self.labels().despite_stop();
-        if labels.get(GRAPH.label())?.is_none() {
-            return Ok(());
-        }
-        labels.set(GRAPH_WITHDRAWN, Some(&true))?;
-        labels.set_attached(&GRAPH, None)
+        let withdrawn = self.labels().despite_stop().update(GRAPH.label(), |text| {
+            *text = text.is_some().then(|| WITHDRAWN.into());
+            Ok(())
+        });
+        withdrawn.map(drop)
     }
 
     /// Returns the network that [`Self::store_graph`] has stored.

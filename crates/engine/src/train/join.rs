@@ -5,7 +5,6 @@ use std::sync::Arc;
 use downpour_core::protocol::task_queue::order_id;
 use downpour_core::setting::Setting;
 use downpour_data::stream::Start;
-use downpour_model::labels::INHERITED_POSITIONS;
 
 use super::{TrainBuilder, Validation};
 use crate::records::data_id;
@@ -82,7 +81,7 @@ impl TrainBuilder {
         let Some(stream) = self.stream() else { return self.record_phase() };
         if self.job.warm_starter().is_warm_started()? {
             let opened = stream.open(&layout.schema)?;
-            let all = self.job.connection().labels().get_attached(&INHERITED_POSITIONS)?;
+            let all = self.job.data_record().inherited_positions()?;
             let is_new = self.job.status()?.task_queue.is_none_or(|queue| queue.clock == 0);
             if all.is_none() && is_new && stream.options.source.start == Start::Earliest {
                 tracing::warn!(

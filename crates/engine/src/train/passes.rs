@@ -5,16 +5,14 @@ use std::collections::HashMap;
 use downpour_client::{Error as ClientError, RejectionKind};
 use downpour_core::hash::salt;
 use downpour_core::protocol::task_queue::RunKey;
-use downpour_model::labels::{PHASES, Phase};
+use downpour_model::labels::TRAINING_DATA;
+use downpour_model::training_data::Phase;
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::{Steps, TrainBuilder, Validation};
 use crate::job::Job;
 use crate::{Error, Result};
-
-/// The number of datasets that a job knows by their paths. Every manifest repeats them.
-const PHASES_MAX: usize = 64;
 
 /// The training loops that this process has run, each of which adds epochs to those before it.
 ///
@@ -49,16 +47,7 @@ impl TrainBuilder {
         };
         let name = phase_name(paths.texts(), self.read_options.shuffle_seed());
         let phase = Phase { name, plan: self.plan_id()?, is_inherited: false };
-        let updated = self.job.connection().labels().update(PHASES, |phases| {
-            let phases = phases.get_or_insert_default();
-            if !phases.contains(&phase) {
-                phases.retain(|earlier| earlier.name != name);
-                phases.push(phase.clone());
-                phases.drain(..phases.len().saturating_sub(PHASES_MAX));
-            }
-            Ok(())
-        });
-        updated.map(drop)
+        self.job.data_record().record_phase(&phase)
     }
 }
 
@@ -71,10 +60,9 @@ impl Passes {
     pub fn skip(&mut self, job: &Job, paths: &[String], shuffle_seed: Option<u64>) -> Result<bool> {
         let status = job.status()?;
         let name = phase_name(paths, shuffle_seed);
-        let phase =
-            PHASES.get(&status.labels)?.into_iter().flatten().find(|phase| phase.name == name);
-        let Some(phase) = phase else { return Ok(false) };
-        let next = self.next(phase.plan, None);
+        let data = TRAINING_DATA.get(&status.labels)?.unwrap_or_default();
+        let Some(phase) = data.phase(name) else { return Ok(false) };
+        let next = self.next(phase.plan.clone(), None);
         let skips = match &status.task_queue {
             None => phase.is_inherited,
             Some(queue) if queue.stream.is_some() => phase.is_inherited || next.is_left_by(&status),

@@ -6,11 +6,12 @@ use downpour_core::hash::{mix64, salt};
 use downpour_core::id::ShardId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::task_queue::{StreamPosition, TaskQueue};
-use downpour_model::labels::{INHERITED_POSITIONS, PHASES};
+use downpour_model::labels::{INHERITED_POSITIONS, TRAINING_DATA};
 use downpour_proto::v1;
 
 use crate::connection::Connection;
 use crate::lifecycle::saved::SavedModel;
+use crate::records::DataRecord;
 use crate::{Cluster, Error, Result};
 
 /// How far a checkpoint had read its streams.
@@ -88,10 +89,6 @@ pub(super) fn inherit(connection: &Connection, source: &SavedModel) -> Result<()
     for (step, marked) in marks {
         connection.cluster().block_on_interruptible(session.mark(step, &marked))?;
     }
-    let labels = connection.labels();
-    if let Some(mut phases) = PHASES.get(&manifest.labels)?.filter(|_| !streams.is_empty()) {
-        phases.iter_mut().for_each(|phase| phase.is_inherited = true);
-        labels.set(PHASES, Some(&phases))?;
-    }
-    labels.set_attached(&INHERITED_POSITIONS, Some(&streams))
+    let phases = TRAINING_DATA.get(&manifest.labels)?.unwrap_or_default().phases;
+    DataRecord::new(connection.clone()).inherit(streams, phases)
 }
