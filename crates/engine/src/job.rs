@@ -15,7 +15,6 @@ use serde::Serialize;
 
 use crate::asynchrony::{Asynchrony, warn_of_staleness};
 use crate::batch::{Gather, Rows};
-use crate::connection::labels::Labels;
 use crate::connection::{Cluster, Connection, InFlight, Network};
 use crate::events::{Events, LoopSettings, LoopStart, MetricEvent};
 use crate::lifecycle::{
@@ -462,10 +461,6 @@ impl Job {
 
     pub(crate) fn in_flight(&self) -> &InFlight {
         self.connection().in_flight()
-    }
-
-    pub(crate) fn labels(&self) -> Labels<'_> {
-        self.connection().labels()
     }
 
     pub(crate) fn status(&self) -> Result<v1::JobStatus> {

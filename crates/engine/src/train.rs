@@ -204,7 +204,7 @@ impl TrainBuilder {
     pub fn start(mut self) -> Result<Steps> {
         // The order of the steps, and why:
         //
-        // 1. Check the options and the data. Nothing changes yet, so a refused loop leaves no trace.
+        // 1. Check the options and the data. Nothing has changed if they are refused.
         // 2. Join the task queue. It is the first change, and decides atomically which data and
         //    versions the run has. Only then can its files and its checkpoints be recorded.
         // 3. Apply the optimizers, whose schedules start at the queue's position.

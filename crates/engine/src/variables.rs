@@ -86,10 +86,8 @@ impl Variables {
         }
         let storage = Vec::from_iter(tables.iter().map(|(_, table)| table.storage));
         let specs = Vec::from_iter(tables.into_iter().map(|(name, table)| table.spec(name)));
-        let defined = self
-            .connection
-            .cluster()
-            .block_on_interruptible(self.connection.session().define(&specs))?;
+        let defined = self.connection.session().define(&specs);
+        let defined = self.connection.cluster().block_on_interruptible(defined)?;
         let handles = specs.iter().zip(defined).zip(storage).map(|((spec, defined), storage)| {
             let id = defined.variable.id;
             self.optimizers.declare(id, spec.optimizer);

@@ -104,12 +104,9 @@ impl Checkpointer {
                 schedule.every_ms = time.as_millis().clamp(1, u64::MAX.into()) as u64;
             }
         }
-        let coordinators = self.connection.cluster().coordinators();
+        let cluster = self.connection.cluster();
         let job = self.connection.session().job();
-        Ok(self
-            .connection
-            .cluster()
-            .block_on(coordinators.schedule_checkpoints(job, schedule))??)
+        Ok(cluster.block_on(cluster.coordinators().schedule_checkpoints(job, schedule))??)
     }
 
     /// Takes a checkpoint in the configured location, waits until it is complete and returns its

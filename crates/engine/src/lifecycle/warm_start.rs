@@ -186,10 +186,8 @@ impl Job {
     /// Returns true if the job has a warm start. A stop signal does not interrupt this.
     pub(crate) fn is_warm_started(&self) -> Result<bool> {
         let name = self.connection.job_name();
-        let status = self
-            .connection
-            .cluster()
-            .block_on(status::fetch(self.connection.cluster().coordinators(), &name))??;
+        let cluster = self.connection.cluster();
+        let status = cluster.block_on(status::fetch(cluster.coordinators(), &name))??;
         Ok(status::claims(&status.unwrap_or_default())?.get(&Work::WarmStart).is_some())
     }
 }

@@ -71,7 +71,8 @@ impl Job {
 
 impl EvaluateBuilder {
     /// Sets the objective of labels that name none in the schema. Default: the one in the job's
-    /// [signature](crate::ModelRecord::signature), or else binary if all values of the label are 0 or 1.
+    /// [signature](crate::ModelRecord::signature), or else binary if all values of the label are 0
+    /// or 1.
     pub fn objective(self, objective: Objective) -> Self {
         Self { objective: Some(objective), ..self }
     }

@@ -24,7 +24,7 @@ impl Variables {
         Ok(due)
     }
 
-    /// Writes announced rows as [`Variables::assign_rows`] does, or waits while another worker does.
+    /// Writes announced rows as [`Self::assign_rows`] does, or waits while another worker does.
     ///
     /// # Errors
     /// Fails as [`Variables::assign_rows`] does. The next call then starts again.

@@ -321,8 +321,8 @@ impl Optimizers {
     }
 
     /// Amends the optimizer that this process defined the matching variables with, as if it had
-    /// been passed to [`Job::table`](crate::Job::table) or [`Job::dense`](crate::Job::dense). Use it
-    /// to give single variables their own settings. Unlike with [`Self::set_optimizer`], a later
+    /// been passed to [`Job::table`](crate::Job::table) or [`Job::dense`](crate::Job::dense). Use
+    /// it to give single variables their own settings. Unlike with [`Self::set_optimizer`], a later
     /// run that omits the call undoes it.
     ///
     /// # Errors
@@ -344,7 +344,8 @@ impl Optimizers {
     /// Tells the job at once for which variables this process has stopped or resumed computing
     /// gradients, as with `requires_grad` in PyTorch. `frozen` is true for the former.
     ///
-    /// This does not undo a freeze by [`Self::set_optimizer`]. It sends no request if the job knows.
+    /// This does not undo a freeze by [`Self::set_optimizer`]. It sends no request if the job
+    /// knows.
     ///
     /// # Errors
     /// Fails if the coordinators are unreachable.

@@ -3,6 +3,7 @@
 mod clocks;
 mod consistency;
 mod elastic;
+mod events;
 mod logistic;
 mod loops;
 mod overlap;

@@ -183,7 +183,7 @@ impl<'a> Copier<'a> {
                 Some(FrozenBy::Program) if !self.variables.optimizers().optimizer(name)?.frozen => {
                     tracing::warn!(
                         "warm start: `{name}` was frozen in the source, but this program trains it"
-                    )
+                    );
                 }
                 _ => {}
             }
@@ -271,10 +271,9 @@ impl<'a> Copier<'a> {
                         content,
                     )
                 } else {
-                    let current = self
-                        .connection
-                        .cluster()
-                        .block_on_interruptible(self.variables.pull_dense(&[id]))?;
+                    let cluster = self.connection.cluster();
+                    let current =
+                        cluster.block_on_interruptible(self.variables.pull_dense(&[id]))?;
                     let mut values: Vec<f32> =
                         current.into_iter().flat_map(|(_, values)| values).collect();
                     mapping.copy(&piece.values, &mut values);
