@@ -264,8 +264,8 @@ impl Job {
         self.connection().wait_for_pushes()
     }
 
-    /// Copies the variables of the [warm start](JobBuilder::warm_start) together with the other
-    /// workers. Returns at once if the job has no unfinished warm start.
+    /// Copies the variables of the warm start together with the other workers. Returns at once if
+    /// the job has no unfinished warm start.
     ///
     /// Call it after defining all variables and storing the model. Training loops call it when they
     /// start.

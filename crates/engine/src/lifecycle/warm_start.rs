@@ -150,21 +150,45 @@ impl JobBuilder {
     }
 }
 
-impl Job {
-    /// Copies the variables of the warm start together with the other
-    /// workers. Returns at once if the job has no unfinished warm start.
-    ///
-    /// Call it after defining all variables and storing the model. Training loops call it when they
-    /// start.
-    ///
-    /// # Errors
-    /// Fails if the source cannot be read or does not fit the job, if a server is at its memory
-    /// limit, or if the warm start is unfinished and no worker has a source.
-    pub fn finish_warm_start(&self) -> Result<()> {
-        let _protected = self.inner.pinned_source.lock().take();
-        let Some((definition, false)) = warm_start(&self.claims()?)? else { return Ok(()) };
-        let Some(own) = &self.inner.warm_start else {
-            return self.wait_for(Work::WarmStart, UNCLAIMED_TIMEOUT);
+/// This process's part in the warm start of a job, which another process may have asked for.
+pub(crate) struct WarmStarter {
+    connection: Connection,
+    options: Option<WarmStart>,
+    /// Protects the checkpoint of the warm start until it is copied.
+    pinned_source: Mutex<Option<SavedModel>>,
+}
+
+impl WarmStarter {
+    /// Marks a new job as waiting for the warm start in `options`, before it has any variables.
+    pub(super) fn announce(
+        connection: Connection,
+        options: Option<WarmStart>,
+        source: Option<SavedModel>,
+    ) -> Result<Self> {
+        if let Some(options) = &options {
+            let pinned = source.as_ref().and_then(SavedModel::pinned);
+            let parts = pinned.as_ref().map_or(1, |pinned| pinned.parts);
+            let definition = serde_json::json!(options.definition(pinned)).to_string();
+            connection.declare(Work::WarmStart, parts, definition)?;
+            // The job may have had weights, or another worker's warm start.
+            options.is_done(&connection.job_name(), Some(&connection.status()?))?;
+        }
+        Ok(Self { connection, options, pinned_source: Mutex::new(source) })
+    }
+
+    /// Returns the source that this process has named.
+    pub(crate) fn source(&self) -> Option<&str> {
+        self.options.as_ref().map(|options| options.source.as_str())
+    }
+
+    /// See [`Job::finish_warm_start`](crate::Job::finish_warm_start).
+    pub(crate) fn finish(&self, variables: &Variables, model: &ModelRecord) -> Result<()> {
+        let _protected = self.pinned_source.lock().take();
+        let Some((definition, false)) = warm_start(&self.connection.claims()?)? else {
+            return Ok(());
+        };
+        let Some(own) = &self.options else {
+            return self.connection.wait_for(Work::WarmStart, UNCLAIMED_TIMEOUT);
         };
         let mut opened = None;
         self.connection.carry_out(Work::WarmStart, |part, report| {

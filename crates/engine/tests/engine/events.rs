@@ -2,10 +2,11 @@
 
 use std::sync::mpsc;
 
+use downpour_engine::Job;
 use downpour_engine::events::MetricEvent;
-use downpour_engine::{CancellationToken, Cluster, Every, Features, Job, Paths, Table};
+use downpour_engine::options::TrainOptions;
 
-use crate::support::{TestResult, start_cluster};
+use crate::support::{Counts, TestCluster, TestResult, samples, unshuffled};
 
 /// Returns a short description of each later event of `job`.
 fn subscribe(job: &Job) -> mpsc::Receiver<String> {
@@ -27,23 +28,14 @@ fn subscribe(job: &Job) -> mpsc::Receiver<String> {
 
 #[test]
 fn subscriber_follows_a_worker_from_start_to_end() -> TestResult {
-    let processes = start_cluster()?;
-    let file = tempfile::NamedTempFile::with_suffix(".csv")?;
-    std::fs::write(&file, "user,click\n1,0\n2,1\n3,0\n4,1\n5,0\n6,1\n")?;
-    let cluster = Cluster::connect(&processes.coordinator_addresses(), CancellationToken::new())?;
-    let job = cluster.job("events").shards(1).open()?;
-    let events = subscribe(&job);
-    let users = job.table("user", Table::dim(1))?;
-    let features = Features::new().one("user", &users).label("click");
-    let data = Paths::new([file.path().display().to_string()]);
-    let mut steps = job.train(data, features).batch_size(2).log_every(Every::Steps(2)).start()?;
-    while let Some(step) = steps.next()? {
-        step.push(0.5, Vec::new(), Vec::new())?;
-    }
-    drop(steps);
-    job.log_evaluation(&serde_json::json!({"auc": 1}));
-    job.finish()?;
-    drop(job);
+    let test = TestCluster::start();
+    let data = test.file("samples.csv", &samples(0..6));
+    let counts = Counts::open(&test.cluster, "events");
+    let events = subscribe(&counts.job);
+    counts.train(&data, &TrainOptions { log_every: "2steps".into(), ..unshuffled(2) });
+    counts.job.log_evaluation(&serde_json::json!({"auc": 1}));
+    counts.finish();
+    drop(counts);
     let expected = [
         "start 0 Some(2)",
         "step 1",
@@ -57,7 +49,7 @@ fn subscriber_follows_a_worker_from_start_to_end() -> TestResult {
     ];
     assert_eq!(Vec::from_iter(events.try_iter()), expected);
 
-    let events = subscribe(&cluster.job("events").open()?);
+    let events = subscribe(&test.cluster.job("events").open()?);
     assert_eq!(Vec::from_iter(events.try_iter()), ["Leaving { is_hurried: true }", "Left(Failed)"]);
     Ok(())
 }

@@ -6,12 +6,11 @@ use std::sync::mpsc::Receiver;
 use std::time::{Instant, SystemTime};
 
 use downpour_client::Session;
-use downpour_core::cluster::attachment::AttachmentName;
 use downpour_data::drift::{DriftMonitor, InputProfile, Period};
 use downpour_data::{DataCheck, InputWatcher, Schema};
 use downpour_model::labels::{INPUT_PROFILE, LIST_FEATURES};
 
-use crate::connection::Cluster;
+use crate::connection::Connection;
 use crate::job::Job;
 use crate::spec::Layout;
 use crate::warnings::Warnings;
@@ -26,8 +25,8 @@ pub(crate) struct KnownInputs {
     monitor: DriftMonitor,
     /// What the periods are compared with, and since when.
     profile: Option<(InputProfile, Instant)>,
-    /// `None` unless the schema is the job's.
-    store: Option<ProfileStore>,
+    /// Where the profile is stored. `None` unless the schema is the job's.
+    store: Option<Connection>,
     session: Session,
     warnings: Warnings,
     /// The number of warnings so far.
@@ -70,11 +69,7 @@ impl KnownInputs {
             watcher,
             periods,
             profile: None,
-            store: is_checked.then(|| ProfileStore {
-                cluster: job.cluster().clone(),
-                session: job.session().clone(),
-                job_name: job.connection().job_name(),
-            }),
+            store: is_checked.then(|| job.connection().clone()),
             session: job.session().clone(),
             warnings: job.warning_log().clone(),
             warned: 0,
@@ -106,7 +101,7 @@ impl KnownInputs {
         let now = SystemTime::now();
         let own = || InputProfile::new(&self.schema, period, now);
         let Some(store) = &self.store else { return own() };
-        let stored = store.load().unwrap_or_else(|error| {
+        let stored = store.labels().get_attached(&INPUT_PROFILE).unwrap_or_else(|error| {
             log_failure("read", &error);
             None
         });
@@ -114,7 +109,8 @@ impl KnownInputs {
             Some(stored) if !stored.has_expired(now) => stored,
             expired => {
                 let own = own();
-                store.save(&own).unwrap_or_else(|error| log_failure("store", &error));
+                let stored = store.labels().set_attached(&INPUT_PROFILE, Some(&own));
+                stored.unwrap_or_else(|error| log_failure("store", &error));
                 expired.unwrap_or(own)
             }
         }
@@ -125,35 +121,5 @@ impl KnownInputs {
 fn log_failure(verb: &str, error: &Error) {
     if !matches!(error, Error::Stopped) {
         tracing::warn!("cannot {verb} the profile of the job's inputs: {error}");
-    }
-}
-
-/// Reads and writes [`INPUT_PROFILE`]. It holds no [`Job`], which the reader must not keep open.
-struct ProfileStore {
-    cluster: Cluster,
-    session: Session,
-    job_name: String,
-}
-
-impl ProfileStore {
-    fn load(&self) -> Result<Option<InputProfile>> {
-        let status = self.cluster.coordinators().brief_status(&self.job_name, false);
-        let labels = self.cluster.block_on_interruptible(status)?.unwrap_or_default().labels;
-        let name = INPUT_PROFILE.label().text(&labels).and_then(AttachmentName::parse);
-        let Some(name) = name else { return Ok(None) };
-        match self
-            .cluster
-            .block_on_interruptible(async { Ok::<_, Error>(self.session.attachment(name).await) })?
-        {
-            // Another worker has just stored its own first profile.
-            Err(downpour_client::Error::NotFound { .. }) => Ok(None),
-            content => Ok(Some(INPUT_PROFILE.decode(&content?)?)),
-        }
-    }
-
-    fn save(&self, profile: &InputProfile) -> Result<()> {
-        let content = INPUT_PROFILE.encode(profile).into();
-        let request = self.session.attach(INPUT_PROFILE.label().key(), content);
-        self.cluster.block_on_interruptible(request).map(drop)
     }
 }
