@@ -295,7 +295,7 @@ fn checkpoint_reports_full_disk_and_completes_once_freed() -> Result<()> {
         let mut probe = Probe::join(coordinators, &job(NAME, SHARDS, 1), 0).await?;
         probe.push_until(|tally| tally.acknowledged >= 50).await?;
         let id = coordinators.job(NAME).await?.job;
-        // Without room for its claim, the first checkpoint in a location is refused at once.
+        // Without room for its ownership, the first checkpoint in a location is refused at once.
         disk.fill()?;
         let refused = format!("{:?}", coordinators.create_checkpoint(id, &uri, false).await);
         ensure!(refused.contains("No space left on device"), "{refused}");

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use downpour_checkpoint::Error;
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_client::Coordinators;
 use downpour_local::testing::wait_for_async;
@@ -65,10 +65,10 @@ impl ScheduledCheckpoints {
                 view.requests.checkpoint.is_none().then_some(())
             };
             wait_for_async("the last checkpoint to finish", DEADLINE, ended).await?;
-            let catalog = Catalog::new(Store::open(&self.uri, Access::Write)?);
+            let repository = Repository::new(Store::open(&self.uri, Access::Write)?);
             let mut count = 0;
-            for (_, manifest) in catalog.list(&self.job).await? {
-                count += u64::from(verify_listed(&catalog, manifest?).await?);
+            for (_, manifest) in repository.list(&self.job).await? {
+                count += u64::from(verify_listed(&repository, manifest?).await?);
             }
             Ok(count)
         })
@@ -77,14 +77,14 @@ impl ScheduledCheckpoints {
 
 /// Verifies every byte of a listed checkpoint. Returns false if retention has deleted it since it
 /// was listed.
-async fn verify_listed(catalog: &Catalog, manifest: Manifest) -> Result<bool> {
+async fn verify_listed(repository: &Repository, manifest: Manifest) -> Result<bool> {
     let job = manifest.job.name.clone();
     let name = manifest.checkpoint.clone();
-    let Err(problem) = catalog.verify(manifest, |_, _| ()).await else {
+    let Err(problem) = repository.verify(manifest, |_, _| ()).await else {
         return Ok(true);
     };
     // Deletion marks a checkpoint before it removes any file.
-    match catalog.manifest(&job, &name).await {
+    match repository.manifest(&job, &name).await {
         Err(Error::Missing(_)) => Ok(false),
         _ => Err(problem)
             .with_context(|| format!("checkpoint {name} is listed but fails verification")),
@@ -107,7 +107,7 @@ mod tests {
     async fn missing_file_is_an_error_unless_checkpoint_was_deleted() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let uri = format!("file://{}", dir.path().display());
-        let catalog = Catalog::new(Store::open(&uri, Access::Write).expect("open the store"));
+        let repository = Repository::new(Store::open(&uri, Access::Write).expect("open the store"));
         let file = ShardEntry {
             lsn: Lsn::new(PrimaryEpoch(1), 1),
             newer_than: Lsn::ZERO,
@@ -133,11 +133,13 @@ mod tests {
             task_queue: None,
             consistency: Consistency::default(),
         };
-        catalog.create_manifest(&manifest).await.expect("written");
-        verify_listed(&catalog, manifest.clone()).await.expect_err("its file is missing");
-        catalog.delete("saved", &manifest.checkpoint).await.expect("deleted");
+        repository.create_manifest(&manifest).await.expect("written");
+        verify_listed(&repository, manifest.clone()).await.expect_err("its file is missing");
+        repository.delete("saved", &manifest.checkpoint).await.expect("deleted");
         assert!(
-            !verify_listed(&catalog, manifest).await.expect("a deleted checkpoint is not an error")
+            !verify_listed(&repository, manifest)
+                .await
+                .expect("a deleted checkpoint is not an error")
         );
     }
 }

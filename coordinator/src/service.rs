@@ -51,7 +51,7 @@ const ROLLED_BACK_MAX: u64 = 64;
 /// primary shard.
 const REQUEST_BYTES_MAX: usize = 2 * COMMAND_BYTES_MAX;
 /// How long a new schedule waits for its location. Workers must be able to join while it is down.
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
+const OWNERSHIP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request about a claim or a replacement may wait before it is answered.
 const LONG_POLL: Duration = Duration::from_secs(1);
 
@@ -575,8 +575,8 @@ impl Coordinator for Service {
         access::check_schedule(&caller, request.schedule.as_ref())?;
         if let Some(schedule) = request.schedule.as_mut().filter(|new| !new.uri.is_empty()) {
             schedule.uri = self.writable(&schedule.uri)?;
-            let claiming = ownership::announce(&self.handle, job, &schedule.uri);
-            match tokio::time::timeout(CLAIM_TIMEOUT, claiming).await {
+            let acquiring = ownership::announce(&self.handle, job, &schedule.uri);
+            match tokio::time::timeout(OWNERSHIP_TIMEOUT, acquiring).await {
                 // The first checkpoint tries again, and reports a failure of the store.
                 Ok(Ok(()) | Err(Failure::Store(_))) | Err(_) => {}
                 Ok(Err(failure)) => return Err(self.failure(failure)),

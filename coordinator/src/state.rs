@@ -19,7 +19,7 @@
 //! - [`members`]: membership of the coordinator group.
 //! - [`deletions`]: checkpoint deletion and pins.
 //! - [`barriers`]: checkpoint barriers.
-//! - [`locations`]: a job's claims and checkpoints in each location.
+//! - [`locations`]: a job's ownership and checkpoints in each location.
 //! - [`stopping`]: the shards of stopping servers.
 //! - [`versions`]: the protocol versions of clients and servers.
 //!

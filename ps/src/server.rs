@@ -70,7 +70,9 @@ pub async fn run(mut config: Config, listener: TcpListener, node: Node) -> anyho
     if !config.save_to.is_empty() {
         config.save_to =
             Location::parse(&config.save_to).context("invalid --save-to")?.uri().into();
-        checkpoint::catalog(&config.save_to, Access::Write).await.context("invalid --save-to")?;
+        checkpoint::repository(&config.save_to, Access::Write)
+            .await
+            .context("invalid --save-to")?;
     }
     let bound = listener.local_addr().context("cannot read the listen address")?;
     let registration = Registration { address, origin: origin::of(bound) };

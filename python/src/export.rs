@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_engine::{CancellationToken, Error};
 use downpour_mlflow::Registry;
@@ -144,14 +144,14 @@ pub(crate) fn prune_checkpoints(
 ) -> PyResult<usize> {
     let (uri, job, name) = latest;
     in_store(py, async move || {
-        let catalog = Catalog::new(Store::open(&uri, Access::Read)?);
-        if catalog.names(&job).await?.len() <= count {
+        let repository = Repository::new(Store::open(&uri, Access::Read)?);
+        if repository.names(&job).await?.len() <= count {
             return Ok(0);
         }
         let latest = CheckpointName::new(name)?;
-        let surplus = catalog.plan_retention(&job, count, &[], Some(&latest)).await?.surplus;
+        let surplus = repository.plan_retention(&job, count, &[], Some(&latest)).await?.surplus;
         let names = Vec::from_iter(surplus.into_iter().map(|manifest| manifest.checkpoint));
-        Ok(names.len() - catalog.delete_all(&job, &names).await?.len())
+        Ok(names.len() - repository.delete_all(&job, &names).await?.len())
     })
 }
 
@@ -164,8 +164,8 @@ pub(crate) fn keep_checkpoint(
 ) -> PyResult<()> {
     let (uri, job, name) = checkpoint;
     in_store(py, async move || {
-        let catalog = Catalog::new(Store::open(&uri, Access::Read)?);
-        Ok(catalog
+        let repository = Repository::new(Store::open(&uri, Access::Read)?);
+        Ok(repository
             .keep(&job, &CheckpointName::new(name)?, Duration::from_secs(seconds))
             .await
             .map(drop)?)
@@ -207,22 +207,23 @@ impl Request {
                     registry.check().await?;
                 }
                 let exporter = Exporter::new(Some(&self.path), registry, options).await?;
-                let catalog = Catalog::new(Store::connect(&self.location, Access::Read).await?);
+                let repository =
+                    Repository::new(Store::connect(&self.location, Access::Read).await?);
                 let checkpoint = CheckpointName::new(&self.checkpoint)?;
-                let mut manifest = catalog.manifest(&self.job, &checkpoint).await?;
+                let mut manifest = repository.manifest(&self.job, &checkpoint).await?;
                 let breach = manifest.stream().and_then(|stream| stream.quality.breach.clone());
                 if let Some(breach) = breach.filter(|_| !self.is_named) {
-                    manifest = catalog.approved(&self.job).await?.manifest;
+                    manifest = repository.approved(&self.job).await?.manifest;
                     let name = &manifest.checkpoint;
                     tracing::warn!(
                         "exporting the last approved checkpoint {name}, because {breach}"
                     );
                 }
-                Ok::<_, Failure>((exporter, catalog, manifest))
+                Ok::<_, Failure>((exporter, repository, manifest))
             };
             let prepared = stop.run_until_cancelled(Box::pin(preparing)).await;
-            let (prepared, catalog, manifest) = prepared.ok_or("interrupted")??;
-            Ok(exporter.insert(prepared).run(&catalog, manifest).await?)
+            let (prepared, repository, manifest) = prepared.ok_or("interrupted")??;
+            Ok(exporter.insert(prepared).run(&repository, manifest).await?)
         }));
         // A thread that still ran could create a file while the directory is being removed.
         runtime.shutdown_timeout(STOP_TIMEOUT);

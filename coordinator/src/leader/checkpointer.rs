@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_checkpoint::Error as StoreError;
-use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::claim::Takeover;
 use downpour_checkpoint::manifest::{CHAIN_MAX, Manifest};
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::ownership::Takeover;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::schedule::is_full_due;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
@@ -490,12 +490,12 @@ pub async fn begin(
     // A request that will be rejected must not take the location over.
     job.check_no_open_checkpoint().map_err(RaftError::Rejected)?;
     let prepared = async {
-        let catalog = Catalog::new(match request.uri {
+        let repository = Repository::new(match request.uri {
             "" => open(uri, Access::Write).await?,
             _ => Store::connect(uri, Access::Write).await?,
         });
-        let claim = ownership::claim(handle, &catalog, job, Takeover::Save).await?;
-        Ok((claim.names_from_ms, base(&catalog, job, uri, incremental).await?))
+        let ownership = ownership::acquire(handle, &repository, job, Takeover::Save).await?;
+        Ok((ownership.names_from_ms, base(&repository, job, uri, incremental).await?))
     };
     let ((names_from_ms, base), error) = match prepared.await {
         // A scheduled checkpoint must start even if the store is broken, so that its failure is
@@ -550,7 +550,7 @@ fn created_ms(job: &Job, now_ms: u64) -> u64 {
 /// Returns the base for an incremental checkpoint. Returns `None`, which forces a full checkpoint,
 /// if one is due, or if the base or any of its own bases is deleted or damaged.
 async fn base(
-    catalog: &Catalog,
+    repository: &Repository,
     job: &Job,
     uri: &str,
     incremental: bool,
@@ -563,7 +563,7 @@ async fn base(
     if !incremental && !is_needed {
         return Ok(None);
     }
-    let mut chain = match catalog.base(&job.view.spec.name, &base).await {
+    let mut chain = match repository.base(&job.view.spec.name, &base).await {
         Err(error) if error.is_damage() => return Ok(None),
         chain => chain?,
     };
@@ -596,14 +596,15 @@ async fn finish(handle: &Handle, id: JobId, completed: &Completed) -> Result<(),
         return Ok(());
     };
     let uri = &checkpoint_spec.uri;
-    let catalog = Catalog::new(open(uri, Access::Read).await?);
-    if let Some(problem) = commit_manifest(&catalog, &manifest).await? {
+    let repository = Repository::new(open(uri, Access::Read).await?);
+    if let Some(problem) = commit_manifest(&repository, &manifest).await? {
         return end(handle, job, problem).await;
     }
     // This check comes last, so that any later writer has seen the manifest.
-    let claim = ownership::claim(handle, &catalog, job, Takeover::Save).await?;
-    if claim.epoch != manifest.writer_epoch {
-        return end(handle, job, format!("the job had no valid claim on {uri}; try again")).await;
+    let ownership = ownership::acquire(handle, &repository, job, Takeover::Save).await?;
+    if ownership.epoch != manifest.writer_epoch {
+        return end(handle, job, format!("the job had no valid ownership of {uri}; try again"))
+            .await;
     }
     end(handle, job, String::new()).await?;
     // The checkpoint may have been aborted meanwhile and shards rolled back to the previous one,
@@ -635,25 +636,25 @@ async fn apply_retention(
 ) -> Result<(), Failure> {
     let cluster = handle.read().await?;
     let Some(job) = cluster.job(id) else { return Ok(()) };
-    let catalog = Catalog::new(open(uri, Access::Read).await?);
+    let repository = Repository::new(open(uri, Access::Read).await?);
     let name = &job.view.spec.name;
-    if !ownership::is_writer(&catalog, name, cluster.id).await? {
+    if !ownership::is_writer(&repository, name, cluster.id).await? {
         return Ok(());
     }
     let mut kept = Vec::new();
     let schedule = job.checkpoints.schedule.as_ref().filter(|one| one.uri == uri);
     if let Some(schedule) = schedule.filter(|one| one.keep > 0) {
-        let sorted = catalog
+        let sorted = repository
             .plan_retention(name, schedule.keep as usize, &used(&cluster, uri, name), Some(latest))
             .await?;
         mark_for_deletion(handle, uri, name, sorted.surplus).await?;
         kept = sorted.kept;
     }
     let before = CheckpointName::at(unix_ms().saturating_sub(SWEEP_AGE.as_millis() as u64), 0);
-    let names = catalog.names(name).await?.into_iter().rev();
+    let names = repository.names(name).await?.into_iter().rev();
     let mut ended = names.filter(|other| other < latest && kept.binary_search(other).is_err());
     let before = ended.nth(LEFTOVERS_MAX - 1).filter(|nth| *nth > before).unwrap_or(before);
-    catalog.sweep(name, &before, &kept).await?;
+    repository.sweep(name, &before, &kept).await?;
     Ok(())
 }
 
@@ -664,11 +665,11 @@ async fn apply_retention(
 /// Fails if the store fails or a file is missing. Files are missing if each server wrote to its own
 /// local directory, in which case nothing could be restored.
 async fn commit_manifest(
-    catalog: &Catalog,
+    repository: &Repository,
     manifest: &Manifest,
 ) -> Result<Option<String>, StoreError> {
     // A base checkpoint may have been deleted.
-    match catalog.chain(manifest.clone()).await {
+    match repository.chain(manifest.clone()).await {
         Ok(_) => {}
         Err(error @ (StoreError::Missing(_) | StoreError::Structure { .. })) => {
             return Ok(Some(format!("base checkpoint is unusable: {error}")));
@@ -676,15 +677,15 @@ async fn commit_manifest(
         Err(error) => return Err(error),
     }
     let name = &manifest.checkpoint;
-    let there = catalog.check_own_files(manifest).await;
+    let there = repository.check_own_files(manifest).await;
     // Deleting a checkpoint that is in progress writes a deletion marker first.
     if matches!(there, Err(StoreError::Missing(_)))
-        && catalog.is_deleted(&manifest.job.name, name).await?
+        && repository.is_deleted(&manifest.job.name, name).await?
     {
         return Ok(Some(format!("{name} was deleted")));
     }
     there?;
-    match catalog.create_manifest(manifest).await {
+    match repository.create_manifest(manifest).await {
         Ok(()) => return Ok(None),
         Err(StoreError::Exists(_)) => {}
         Err(StoreError::Missing(gone)) => {
@@ -692,7 +693,7 @@ async fn commit_manifest(
         }
         Err(error) => return Err(error),
     }
-    match catalog.manifest(&manifest.job.name, name).await {
+    match repository.manifest(&manifest.job.name, name).await {
         Ok(found) if found.files == manifest.files => Ok(None),
         Ok(_) => Ok(Some(format!("{name} already has a manifest that lists different files"))),
         // A deletion wrote its marker and then stopped.

@@ -1,10 +1,10 @@
-//! Claims checkpoint locations, and notices when another cluster has taken one over
+//! Acquires checkpoint locations, and notices when another cluster has taken one over
 //! (docs/internals/protocol.md 8.11).
 
 use downpour_checkpoint::Error as StoreError;
-use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::claim::{Claim, Takeover, Writer};
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::ownership::{Ownership, Takeover, Writer};
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Access;
 use downpour_core::cluster::checkpoint::RestoreSpec;
 use downpour_core::id::JobId;
@@ -24,84 +24,90 @@ const ATTEMPTS_MAX: usize = 4;
 /// Records in the location `uri` that the job will save there.
 ///
 /// # Errors
-/// See [`claim`].
+/// See [`acquire`].
 pub(crate) async fn announce(handle: &Handle, id: JobId, uri: &str) -> Result<(), Failure> {
     let cluster = handle.read().await?;
     let job = cluster.job(id).ok_or(Failure::NoJob(id))?;
     // Only the user's request may keep a resume from finding the location's model.
     let is_fresh = job.fresh_start.is_some() && job.newest_checkpoint().is_none();
     let takeover = if is_fresh { Takeover::FreshStart } else { Takeover::Save };
-    let catalog = Catalog::new(open(uri, Access::Write).await?);
-    claim(handle, &catalog, job, takeover).await.map(drop)
+    let repository = Repository::new(open(uri, Access::Write).await?);
+    acquire(handle, &repository, job, takeover).await.map(drop)
 }
 
 /// Makes a job that has been loaded the writer of the location that it came from.
 ///
 /// # Errors
-/// See [`claim`].
+/// See [`acquire`].
 pub(crate) async fn record_restore(
     handle: &Handle,
     job: &Job,
     restore: &RestoreSpec,
     is_chosen: bool,
 ) -> Result<v1::RecordRestoreResponse, Failure> {
-    let catalog = Catalog::new(open(&restore.uri, Access::Write).await?);
+    let repository = Repository::new(open(&restore.uri, Access::Write).await?);
     let chosen = CheckpointName::new(restore.checkpoint.as_str()).ok().filter(|_| is_chosen);
     let may_load_again = !is_chosen && job.checkpoints.is_as_restored;
     if may_load_again && job.checkpoints.location(&restore.uri).is_none() {
-        // Otherwise the other writer could complete a save between the check and the claim.
-        fence(&catalog, &restore.job, handle.cluster().id).await?;
+        // Otherwise the other writer could complete a save between the check and the takeover.
+        fence(&repository, &restore.job, handle.cluster().id).await?;
     }
-    let claimed = claim(handle, &catalog, job, chosen.map_or(Takeover::Save, Takeover::Restore));
-    let is_outdated = match claimed.await {
+    let acquired =
+        acquire(handle, &repository, job, chosen.map_or(Takeover::Save, Takeover::Restore));
+    let is_outdated = match acquired.await {
         Err(Failure::TakenOver { .. }) if may_load_again => true,
-        claimed => claimed.map(|_| false)?,
+        acquired => acquired.map(|_| false)?,
     };
     Ok(v1::RecordRestoreResponse { is_outdated })
 }
 
 /// Stops any other cluster from writing, and keeps the current model.
-async fn fence(catalog: &Catalog, job: &str, cluster: u64) -> Result<(), StoreError> {
-    let newest = catalog.newest_claim(job).await?;
-    let Some(other) = newest.filter(|claim| claim.writer.cluster != cluster) else { return Ok(()) };
-    match catalog.fence(job, other, cluster).await {
+async fn fence(repository: &Repository, job: &str, cluster: u64) -> Result<(), StoreError> {
+    let newest = repository.newest_ownership(job).await?;
+    let Some(other) = newest.filter(|ownership| ownership.writer.cluster != cluster) else {
+        return Ok(());
+    };
+    match repository.fence(job, other, cluster).await {
         Err(StoreError::Exists(_)) => Ok(()),
         taken => taken.map(drop),
     }
 }
 
 /// Returns the name of the current model, or an empty name if the location has no usable one.
-pub(crate) async fn current_model(catalog: &Catalog, job: &str) -> Result<String, StoreError> {
-    match catalog.latest(job).await {
+pub(crate) async fn current_model(
+    repository: &Repository,
+    job: &str,
+) -> Result<String, StoreError> {
+    match repository.latest(job).await {
         Err(error) if error.is_damage() => Ok(String::new()),
         latest => Ok(latest?.manifest.checkpoint.to_string()),
     }
 }
 
-/// Returns the job's claim on a location. If the job has never had one, it takes the location over:
+/// Returns the job's ownership of a location. If the job has never had one, it takes the location over:
 /// as a restore if it came from there, and otherwise as `takeover`.
 ///
 /// # Errors
 /// Fails with [`Failure::TakenOver`] if the job has lost the location, or if another cluster has
 /// saved there since the job was restored. [`Takeover::Restore`] overrides the latter. Also fails
 /// if the store does.
-pub(crate) async fn claim(
+pub(crate) async fn acquire(
     handle: &Handle,
-    catalog: &Catalog,
+    repository: &Repository,
     job: &Job,
     takeover: Takeover,
-) -> Result<Claim, Failure> {
+) -> Result<Ownership, Failure> {
     let id = job.view.job;
     let name = &job.view.spec.name;
-    let uri = catalog.store().uri();
+    let uri = repository.store().uri();
     let writer = Writer { cluster: handle.cluster().id, job: id.0 };
     let known = job.checkpoints.location(uri).filter(|location| location.writer_epoch > 0);
     let restored = job.restored_from(uri).and_then(|name| CheckpointName::new(name).ok());
     let may_be_outdated = restored.is_some() && !matches!(takeover, Takeover::Restore(_));
     let takeover = restored.map_or(takeover, Takeover::Restore);
     let mut attempts = 0;
-    let claim = loop {
-        let previous = match catalog.newest_claim(name).await? {
+    let ownership = loop {
+        let previous = match repository.newest_ownership(name).await? {
             Some(own) if own.writer == writer => break own,
             // This task was delayed, and its job has been replaced since.
             Some(next) if next.writer.cluster == writer.cluster && next.writer.job > id.0 => {
@@ -120,47 +126,53 @@ pub(crate) async fn claim(
             }
             previous => previous,
         };
-        let is_foreign = |claim: &Claim| claim.writer.cluster != writer.cluster || claim.is_fence();
+        let is_foreign = |ownership: &Ownership| {
+            ownership.writer.cluster != writer.cluster || ownership.is_fence()
+        };
         if may_be_outdated
             && known.is_none()
             && previous.as_ref().is_some_and(is_foreign)
-            && current_model(catalog, name).await? != job.checkpoints.current_at_restore
+            && current_model(repository, name).await? != job.checkpoints.current_at_restore
         {
             return Err(Failure::TakenOver { job: name.clone(), uri: uri.into() });
         }
         attempts += 1;
-        match catalog.take_over(name, previous.as_ref(), (writer, &job.life), &takeover).await {
+        match repository.take_over(name, previous.as_ref(), (writer, &job.life), &takeover).await {
             Err(StoreError::Exists(_)) if attempts < ATTEMPTS_MAX => {}
             taken => break taken?,
         }
     };
-    if known.is_none_or(|location| location.writer_epoch != claim.epoch || location.taken_over) {
-        update(handle, id, uri, LocationChange::Claimed(claim.epoch)).await?;
-        info!(job = name, uri, epoch = claim.epoch, "became the writer of the location");
+    if known.is_none_or(|location| location.writer_epoch != ownership.epoch || location.taken_over)
+    {
+        update(handle, id, uri, LocationChange::Acquired(ownership.epoch)).await?;
+        info!(job = name, uri, epoch = ownership.epoch, "became the writer of the location");
     }
-    Ok(claim)
+    Ok(ownership)
 }
 
 /// Returns true if the job `name` has been the writer of a location, and another cluster is now.
 pub(crate) async fn has_lost(
     handle: &Handle,
-    catalog: &Catalog,
+    repository: &Repository,
     name: &str,
 ) -> Result<bool, StoreError> {
     let cluster = handle.cluster();
     let job = cluster.jobs.values().find(|job| job.view.spec.name == name);
-    let location = job.and_then(|job| job.checkpoints.location(catalog.store().uri()));
+    let location = job.and_then(|job| job.checkpoints.location(repository.store().uri()));
     let was_writer = location.is_some_and(|location| location.writer_epoch > 0);
-    Ok(was_writer && !is_writer(catalog, name, cluster.id).await?)
+    Ok(was_writer && !is_writer(repository, name, cluster.id).await?)
 }
 
 /// Returns true unless a cluster other than `cluster` is the writer of `job` in a location.
 pub(crate) async fn is_writer(
-    catalog: &Catalog,
+    repository: &Repository,
     job: &str,
     cluster: u64,
 ) -> Result<bool, StoreError> {
-    Ok(catalog.newest_claim(job).await?.is_none_or(|claim| claim.writer.cluster == cluster))
+    Ok(repository
+        .newest_ownership(job)
+        .await?
+        .is_none_or(|ownership| ownership.writer.cluster == cluster))
 }
 
 /// Commits a change of what the job knows of a location.

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::history::History;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Access;
 use downpour_checkpoint::{Error as StoreError, Malformed};
 use downpour_core::id::{JobId, ShardId};
@@ -233,7 +233,7 @@ async fn roll_back(
         warn!(job = %id, shards = recoveries.len(), checkpoint = %name, uri,
             "shards lost all replicas; rolling back to a checkpoint and discarding later pushes");
     }
-    let catalog = Catalog::new(open(uri, Access::Read).await?);
+    let repository = Repository::new(open(uri, Access::Read).await?);
     let command = RollbackShards {
         job: id.0,
         uri: uri.into(),
@@ -242,7 +242,7 @@ async fn roll_back(
         instead_of: unusable.map(|_| checkpoint.into()),
         epoch_min: epoch_after(&manifest).0,
         shards: recoveries.into_iter().map(ShardRecoveryEntry::from).collect(),
-        labels: catalog.restorable_labels(&manifest).await?,
+        labels: repository.restorable_labels(&manifest).await?,
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
         claims: claim_records(&manifest.claims),
         task_queue: manifest.task_queue.as_ref().map(Into::into),
@@ -270,16 +270,16 @@ async fn is_writer(cluster: &Cluster, job: &Job) -> Result<bool, StoreError> {
         return Ok(false);
     };
     // The job itself notices a takeover only when it next writes.
-    let catalog = Catalog::new(open(uri, Access::Read).await?);
-    ownership::is_writer(&catalog, &job.view.spec.name, cluster.id).await
+    let repository = Repository::new(open(uri, Access::Read).await?);
+    ownership::is_writer(&repository, &job.view.spec.name, cluster.id).await
 }
 
 /// Returns the manifest of a checkpoint whose files all exist.
 async fn usable(uri: &str, job: &str, checkpoint: &str) -> Result<Manifest, StoreError> {
-    let catalog = Catalog::new(open(uri, Access::Read).await?);
+    let repository = Repository::new(open(uri, Access::Read).await?);
     let name = CheckpointName::new(checkpoint).map_err(|bad| bad.in_object(uri))?;
-    let manifest = catalog.manifest(job, &name).await?;
-    catalog.check_files(&manifest).await?;
+    let manifest = repository.manifest(job, &name).await?;
+    repository.check_files(&manifest).await?;
     Ok(manifest)
 }
 
@@ -292,12 +292,12 @@ async fn fallback<'a>(
     let mut candidates = Vec::new();
     for location in &job.checkpoints.locations {
         let Some(last) = job.base(&location.uri) else { continue };
-        let catalog = match open(&location.uri, Access::Read).await {
+        let repository = match open(&location.uri, Access::Read).await {
             Err(StoreError::Missing(_)) => continue,
-            store => Catalog::new(store?),
+            store => Repository::new(store?),
         };
-        let claim = catalog.claim(&job.view.spec.name, location.writer_epoch).await?;
-        let mut history = History::new(&catalog, &job.view.spec.name, claim).await?;
+        let ownership = repository.ownership(&job.view.spec.name, location.writer_epoch).await?;
+        let mut history = History::new(&repository, &job.view.spec.name, ownership).await?;
         // Earlier epochs lead to this job only in the location that it was restored from.
         let is_origin = job.restored_from(&location.uri).is_some();
         while let Some((name, manifest)) = history.next().await? {

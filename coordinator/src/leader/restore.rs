@@ -1,9 +1,9 @@
 //! Finds and checks the checkpoint that a job is restored from (docs/internals/protocol.md 8.4).
 
 use downpour_checkpoint::Error as StoreError;
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::{DESCRIPTION_LABEL, Manifest};
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::id::JobId;
 use downpour_core::model::spec::JobSpec;
@@ -59,28 +59,28 @@ pub async fn command(
         (gone @ StoreError::Missing(_), Some(known)) => Failure::Incomplete(known, gone),
         (error, _) => error.into(),
     };
-    let catalog = Catalog::new(Store::connect(&uri, Access::Read).await.map_err(none)?);
+    let repository = Repository::new(Store::connect(&uri, Access::Read).await.map_err(none)?);
     let newest = checkpoint.is_empty();
     let keeps_name = name.is_empty() || name == job;
-    if keep_task_queue && keeps_name && ownership::has_lost(handle, &catalog, &job).await? {
+    if keep_task_queue && keeps_name && ownership::has_lost(handle, &repository, &job).await? {
         return Err(Failure::TakenOver { job, uri });
     }
     // This is read first, so that a checkpoint that completes in between makes the job outdated.
     let current_at_restore = match keeps_name {
-        true => ownership::current_model(&catalog, &job).await?,
+        true => ownership::current_model(&repository, &job).await?,
         false => String::new(),
     };
     let checkpoint = if !newest {
         named(checkpoint)?
     } else if keeps_name && damaged.is_none() {
-        catalog.resume_point(&job).await.map_err(none)?
+        repository.resume_point(&job).await.map_err(none)?
     } else if temporary && damaged.is_none() {
-        Box::pin(catalog.approved(&job)).await.map_err(none)?.manifest.checkpoint
+        Box::pin(repository.approved(&job)).await.map_err(none)?.manifest.checkpoint
     } else {
-        catalog.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest.checkpoint
+        repository.latest_before(&job, damaged.as_ref()).await.map_err(none)?.manifest.checkpoint
     };
     handle.propose(Body::Pin(CheckpointList::of(&uri, &job, [&checkpoint]))).await?;
-    let manifest = match catalog.manifest(&job, &checkpoint).await {
+    let manifest = match repository.manifest(&job, &checkpoint).await {
         Err(StoreError::Missing(gone)) if newest => {
             let problem = format!("{gone} was deleted during the restore");
             return Err(RaftError::Rejected(Rejection::RetryLater(problem)).into());
@@ -89,8 +89,8 @@ pub async fn command(
     };
     // Verify the files before any job is replaced.
     let complete = async {
-        catalog.check_files(&manifest).await?;
-        catalog.chain(manifest).await
+        repository.check_files(&manifest).await?;
+        repository.chain(manifest).await
     };
     let chain = match complete.await {
         Err(gone @ StoreError::Missing(_)) => return Err(Failure::Incomplete(checkpoint, gone)),
@@ -99,7 +99,7 @@ pub async fn command(
     let Some(manifest) = chain.last() else {
         return Err(Failure::Invalid("chain: is empty".into()));
     };
-    let object = catalog.object(&job, &checkpoint, MANIFEST)?;
+    let object = repository.object(&job, &checkpoint, MANIFEST)?;
     let check = v1::StoreCheck { uri: uri.clone(), object, ..v1::StoreCheck::default() };
     ask_servers(handle, liveness, check).await?;
     let mut spec = JobSpec { ..manifest.job.clone() };
@@ -110,7 +110,7 @@ pub async fn command(
         spec.replicas = replicas;
         spec.min_in_sync = spec.min_in_sync.min(replicas);
     }
-    let mut labels = catalog.restorable_labels(manifest).await?;
+    let mut labels = repository.restorable_labels(manifest).await?;
     let mut variables = manifest.variables.clone();
     let mut consistency = manifest.consistency.clone();
     let task_queue = if keep_task_queue {
@@ -134,7 +134,7 @@ pub async fn command(
         let task_queue = replaced.and_then(|job| cluster.task_queues.get(&job.view.job));
         task_queue.map(|task_queue| task_queue.with_best_restored().with_new_run(cluster.version))
     } else {
-        saved_task_queue(&handle.cluster(), &catalog, manifest).await
+        saved_task_queue(&handle.cluster(), &repository, manifest).await
     };
     let checkpoint_spec = v1::RestoreSpec {
         uri,
@@ -175,8 +175,8 @@ pub async fn renew(
     let view = view.filter(|view| view.version != command.if_version);
     let Some((view, source)) = view.zip(command.request.as_ref()) else { return Ok(()) };
     if source.job == view.spec.name {
-        let catalog = Catalog::new(Store::connect(&source.uri, Access::Read).await?);
-        command.current_at_restore = ownership::current_model(&catalog, &source.job).await?;
+        let repository = Repository::new(Store::connect(&source.uri, Access::Read).await?);
+        command.current_at_restore = ownership::current_model(&repository, &source.job).await?;
     }
     command.if_version = view.version;
     Ok(())
@@ -185,7 +185,7 @@ pub async fn renew(
 /// Returns the task queue with which a job continues from `manifest`.
 async fn saved_task_queue(
     cluster: &Cluster,
-    catalog: &Catalog,
+    repository: &Repository,
     manifest: &Manifest,
 ) -> Option<TaskQueue> {
     let name = manifest.checkpoint.as_str();
@@ -196,7 +196,7 @@ async fn saved_task_queue(
     let mut is_approved = approved.is_some_and(|approved| name == approved.checkpoint);
     if !is_approved && manifest.stream().is_some_and(StreamState::is_withheld) {
         let is_reached = |other: &Manifest| other.checkpoint <= manifest.checkpoint;
-        let found = catalog.servable(&manifest.job.name, &manifest.life, is_reached).await;
+        let found = repository.servable(&manifest.job.name, &manifest.life, is_reached).await;
         is_approved = matches!(found, Ok(Some(found)) if found.checkpoint == manifest.checkpoint);
     }
     if let Some(stream) = manifest.stream().filter(|_| is_approved)

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use downpour_checkpoint::Error as StoreError;
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Access;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -88,18 +88,18 @@ async fn delete(
     names: &[CheckpointName],
     known: bool,
 ) -> Result<(), StoreError> {
-    let catalog = Catalog::new(open(uri, Access::Read).await?);
+    let repository = Repository::new(open(uri, Access::Read).await?);
     // An unmounted directory looks missing or empty. Reporting success would leak the checkpoints
     // in the real directory.
-    if known && catalog.names(job_name).await?.is_empty() {
-        return Err(StoreError::Missing(catalog.store().full_name(job_name)));
+    if known && repository.names(job_name).await?.is_empty() {
+        return Err(StoreError::Missing(repository.store().full_name(job_name)));
     }
     // The new writer may have resumed from one of them, and its retention covers the others.
-    if !is_writer(&catalog, job_name, cluster).await? {
+    if !is_writer(&repository, job_name, cluster).await? {
         info!(job = job_name, uri, "checkpoints not deleted: another cluster writes there now");
         return Ok(());
     }
-    let needed = catalog.delete_all(job_name, names).await?;
+    let needed = repository.delete_all(job_name, names).await?;
     for name in names {
         match needed.iter().find(|(one, _)| one == name) {
             None => info!(job = job_name, checkpoint = %name, "checkpoint deleted"),
@@ -123,8 +123,8 @@ mod tests {
     async fn aborted_checkpoint_is_not_listed_even_with_a_manifest() {
         let directory = tempfile::tempdir().expect("create temporary directory");
         let uri = format!("file://{}", directory.path().display());
-        let catalog = Catalog::new(open(&uri, Access::Write).await.expect("open store"));
-        let listed = async || catalog.list("ctr").await.expect("readable").len();
+        let repository = Repository::new(open(&uri, Access::Write).await.expect("open store"));
+        let listed = async || repository.list("ctr").await.expect("readable").len();
         let (mut machine, _) = Machine::with_job(1, 1);
         let mut manifests = Vec::new();
         let [older, newer] = [1, 2].map(|unix_ms| CheckpointName::at(unix_ms, 0));
@@ -136,7 +136,7 @@ mod tests {
             manifests.push(manifest.expect("all shards are saved"));
             machine.apply(ended(name, "given up")).expect("allowed");
         }
-        catalog.create_manifest(&manifests[0]).await.expect("write manifest");
+        repository.create_manifest(&manifests[0]).await.expect("write manifest");
         assert_eq!(listed().await, 1);
         let pending_deletions = pending_deletions(machine.state.cluster());
         let names: Vec<&str> =
@@ -148,7 +148,7 @@ mod tests {
         assert_eq!(listed().await, 0);
         // Stale leaders try to write the manifests after the deletion.
         for manifest in &manifests {
-            let late = catalog.create_manifest(manifest).await;
+            let late = repository.create_manifest(manifest).await;
             assert!(matches!(late, Err(StoreError::Missing(_))), "{late:?}");
         }
         assert_eq!(listed().await, 0);

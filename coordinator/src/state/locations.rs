@@ -19,7 +19,7 @@ impl State {
         let uri = update.uri;
         let location = self.job_mut(id).location_mut(&uri);
         match update.change {
-            Some(LocationChange::Claimed(epoch)) => {
+            Some(LocationChange::Acquired(epoch)) => {
                 location.writer_epoch = epoch;
                 location.taken_over = false;
             }

@@ -9,12 +9,12 @@ use downpour_core::cluster::attachment::AttachmentName;
 use downpour_proto::convert::attachment::name_of;
 use tracing::warn;
 
-use crate::catalog::Catalog;
 use crate::manifest::Manifest;
 use crate::name::{ATTACHMENT_PREFIX, CheckpointName};
+use crate::repository::Repository;
 use crate::{Error, Malformed, blocking};
 
-impl Catalog {
+impl Repository {
     /// Reads an attachment of a job, and verifies its hash.
     ///
     /// # Errors

@@ -11,10 +11,10 @@ use downpour_core::model::tensor_bytes;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use foldhash::HashSet;
 
-use crate::catalog::{Catalog, chain_files};
 use crate::layout::Scope;
 use crate::manifest::Manifest;
 use crate::read::ShardReader;
+use crate::repository::{Repository, chain_files};
 use crate::{Error, blocking};
 
 /// What a shard file records about a variable.
@@ -102,7 +102,7 @@ impl Rows {
 /// [`ChainReader::next_rows`] until it returns `None`. Only then has a file's checksum been
 /// verified.
 pub struct ChainReader {
-    catalog: Catalog,
+    repository: Repository,
     chain: Arc<[Manifest]>,
     shard: ShardId,
     scope: Scope,
@@ -119,22 +119,22 @@ pub struct ChainReader {
 
 impl ChainReader {
     /// Creates a reader for a shard of the last checkpoint in `chain`, which is the result of
-    /// [`Catalog::chain`].
+    /// [`Repository::chain`].
     ///
     /// # Errors
     /// Fails if the shard's files do not continue each other.
     pub fn new(
-        catalog: &Catalog,
+        repository: &Repository,
         chain: &Arc<[Manifest]>,
         shard: ShardId,
         scope: Scope,
     ) -> Result<Self, Error> {
         let files =
-            chain_files(chain, shard).map_err(|bad| bad.in_object(catalog.store().uri()))?;
+            chain_files(chain, shard).map_err(|bad| bad.in_object(repository.store().uri()))?;
         let files = files.iter().filter(|(_, file)| scope != Scope::Dense || file.entry.blocks > 0);
         let position = |owner| chain.iter().position(|manifest| std::ptr::eq(manifest, owner));
         Ok(Self {
-            catalog: catalog.clone(),
+            repository: repository.clone(),
             chain: Arc::clone(chain),
             shard,
             scope,
@@ -171,7 +171,7 @@ impl ChainReader {
     /// Opens the next file, from the newest to the oldest. Returns false if there is none.
     ///
     /// # Errors
-    /// See [`Catalog::open_file`].
+    /// See [`Repository::open_file`].
     pub async fn open_next(&mut self) -> Result<bool, Error> {
         self.file = None;
         if self.unopened.is_empty() {
@@ -183,7 +183,7 @@ impl ChainReader {
         if self.ahead.as_slice().is_empty() {
             let files = self.unopened.iter().rev().map(|&at| (&self.chain[at], self.shard));
             let files = Vec::from_iter(files);
-            self.ahead = self.catalog.open_some(&files).await?.into_iter();
+            self.ahead = self.repository.open_some(&files).await?.into_iter();
         }
         self.unopened.pop();
         self.file = self.ahead.next().map(|file| file.with_scope(self.scope));

@@ -8,11 +8,11 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::Catalog;
-use crate::claim::Claim;
 use crate::history::History;
 use crate::manifest::Manifest;
 use crate::name::CheckpointName;
+use crate::ownership::Ownership;
+use crate::repository::Repository;
 use crate::{Error, Malformed};
 
 /// The default channel. Any other one serves the same until it is set.
@@ -67,7 +67,7 @@ impl Choice {
     }
 }
 
-impl Catalog {
+impl Repository {
     /// Returns the job's channels by name.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ impl Catalog {
         self.channels_among(job, &self.store().list_sizes(&self.job_dir(job)?).await?).await
     }
 
-    /// Like [`Catalog::channels`], given a listing of the job's directory.
+    /// Like [`Repository::channels`], given a listing of the job's directory.
     pub(crate) async fn channels_among(
         &self,
         job: &str,
@@ -116,11 +116,11 @@ impl Catalog {
         Ok(format!("{}/{PREFIX}{name}.{revision:010}.json", self.job_dir(job)?))
     }
 
-    /// Returns the life that is served while no channel is set. `newest` is the newest claim.
+    /// Returns the life that is served while no channel is set. `newest` is the newest ownership.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub async fn default_life(&self, job: &str, newest: &Claim) -> Result<String, Error> {
+    pub async fn default_life(&self, job: &str, newest: &Ownership) -> Result<String, Error> {
         match &newest.served_life {
             Some(life) if self.servable(job, life, |_| true).await?.is_some() => Ok(life.clone()),
             _ => Ok(newest.life.clone()),
@@ -148,9 +148,10 @@ impl Catalog {
         life: &str,
         accept: impl Fn(&Manifest) -> bool,
     ) -> Result<Option<Manifest>, Error> {
-        let newest = self.newest_claim(job).await?;
-        let claim = self.find_claim(job, newest, |claim| claim.life == life).await?;
-        let mut history = History::new(self, job, claim).await?;
+        let newest = self.newest_ownership(job).await?;
+        let ownership =
+            self.find_ownership(job, newest, |ownership| ownership.life == life).await?;
+        let mut history = History::new(self, job, ownership).await?;
         while let Some((_, manifest)) = history.next_servable().await? {
             let found = manifest.ok().filter(|manifest| manifest.life == life && accept(manifest));
             if found.is_some() {

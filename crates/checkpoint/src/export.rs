@@ -10,10 +10,10 @@ use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::json;
 
-use crate::catalog::{CONCURRENT_READS, Catalog};
 use crate::chain::{ChainReader, Rows};
 use crate::layout::{Scope, encode_header};
 use crate::manifest::Manifest;
+use crate::repository::{CONCURRENT_READS, Repository};
 use crate::{Error, Malformed};
 
 /// The name of the file that holds all dense variables, each as a tensor with the variable's name.
@@ -25,10 +25,13 @@ pub const IMPORTED_FILE: &str = "imported.safetensors";
 ///
 /// # Errors
 /// Fails if a checkpoint file cannot be read, or a variable has no values.
-pub async fn dense_file(catalog: &Catalog, chain: &Arc<[Manifest]>) -> Result<Vec<u8>, Error> {
+pub async fn dense_file(
+    repository: &Repository,
+    chain: &Arc<[Manifest]>,
+) -> Result<Vec<u8>, Error> {
     let Some(manifest) = chain.last() else { return Ok(header([])) };
     let read = |shard| async move {
-        let reader = ChainReader::new(catalog, chain, ShardId(shard), Scope::Dense)?;
+        let reader = ChainReader::new(repository, chain, ShardId(shard), Scope::Dense)?;
         let add = |blocks: &mut Vec<Rows>, block| {
             blocks.push(block);
             Ok::<_, Error>(())

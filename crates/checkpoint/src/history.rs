@@ -3,10 +3,10 @@
 use downpour_core::protocol::task_queue::StreamState;
 use downpour_core::sim_bugs::{Bug, planted};
 
-use crate::catalog::{Catalog, Latest};
-use crate::claim::Claim;
 use crate::manifest::Manifest;
 use crate::name::CheckpointName;
+use crate::ownership::Ownership;
+use crate::repository::{Latest, Repository};
 use crate::{Error, Malformed};
 
 /// Yields the current model of a location and then its ancestors, newest first.
@@ -15,12 +15,12 @@ use crate::{Error, Malformed};
 /// completed late, and those of earlier lives.
 #[derive(Debug)]
 pub struct History<'a> {
-    catalog: &'a Catalog,
+    repository: &'a Repository,
     job: &'a str,
     /// The names that are still to be visited, oldest first.
     names: Vec<CheckpointName>,
-    /// The claim of the epoch that is being visited. Checkpoints that were copied here have none.
-    claim: Option<Claim>,
+    /// The ownership of the epoch that is being visited. Checkpoints that were copied here have none.
+    ownership: Option<Ownership>,
     end: Option<CheckpointName>,
     has_yielded: bool,
     /// The checkpoint that a manifest has approved. That covers the earlier ones up to a breach.
@@ -28,21 +28,31 @@ pub struct History<'a> {
 }
 
 impl<'a> History<'a> {
-    /// Starts at the last save or restore of the epoch of `claim`.
+    /// Starts at the last save or restore of the epoch of `ownership`.
     ///
     /// # Errors
     /// Fails if the store cannot be listed.
     pub async fn new(
-        catalog: &'a Catalog,
+        repository: &'a Repository,
         job: &'a str,
-        claim: Option<Claim>,
+        ownership: Option<Ownership>,
     ) -> Result<Self, Error> {
-        let names = catalog.names(job).await?;
-        let mut claim = claim.filter(|_| !planted(Bug::NewestNameWins));
-        while let Some(fence) = claim.take_if(|claim| claim.is_fence() && claim.epoch > 0) {
-            claim = catalog.claim(job, fence.epoch - 1).await?;
+        let names = repository.names(job).await?;
+        let mut ownership = ownership.filter(|_| !planted(Bug::NewestNameWins));
+        while let Some(fence) =
+            ownership.take_if(|ownership| ownership.is_fence() && ownership.epoch > 0)
+        {
+            ownership = repository.ownership(job, fence.epoch - 1).await?;
         }
-        Ok(History { catalog, job, names, claim, end: None, has_yielded: false, approved: None })
+        Ok(History {
+            repository,
+            job,
+            names,
+            ownership,
+            end: None,
+            has_yielded: false,
+            approved: None,
+        })
     }
 
     /// Ends the history before the checkpoint `known`, unless a restore has abandoned it.
@@ -54,21 +64,23 @@ impl<'a> History<'a> {
     /// Returns the next checkpoint, with an error in place of a damaged manifest.
     ///
     /// # Errors
-    /// Fails if the store cannot be read or a claim is damaged.
+    /// Fails if the store cannot be read or an ownership record is damaged.
     pub async fn next(
         &mut self,
     ) -> Result<Option<(CheckpointName, Result<Manifest, Error>)>, Error> {
         while let Some(name) = self.names.last().cloned() {
-            if let Some(claim) = self.claim.take_if(|claim| claim.starts_after(&name)) {
-                self.go_to_parent(&claim).await?;
+            if let Some(ownership) =
+                self.ownership.take_if(|ownership| ownership.starts_after(&name))
+            {
+                self.go_to_parent(&ownership).await?;
                 continue;
             }
             if self.end.as_ref().is_some_and(|end| name <= *end) {
                 break;
             }
             self.names.pop();
-            let epoch = self.claim.as_ref().map(|claim| claim.epoch);
-            match self.catalog.manifest(self.job, &name).await {
+            let epoch = self.ownership.as_ref().map(|ownership| ownership.epoch);
+            match self.repository.manifest(self.job, &name).await {
                 // The checkpoint is still being written, or was deleted.
                 Err(Error::Missing(_)) => {}
                 Err(error) if !error.is_damage() => return Err(error),
@@ -105,35 +117,37 @@ impl<'a> History<'a> {
         }
     }
 
-    async fn go_to_parent(&mut self, claim: &Claim) -> Result<(), Error> {
+    async fn go_to_parent(&mut self, ownership: &Ownership) -> Result<(), Error> {
         // Another model is no substitute for a damaged checkpoint.
-        let parent = claim.parent.as_ref();
-        let Some(parent) = parent.filter(|parent| parent.life == claim.life || !self.has_yielded)
+        let parent = ownership.parent.as_ref();
+        let Some(parent) =
+            parent.filter(|parent| parent.life == ownership.life || !self.has_yielded)
         else {
             self.names.clear();
             return Ok(());
         };
         let checkpoint = parent.checkpoint.as_str();
         self.names.retain(|name| name.as_str() <= checkpoint);
-        self.end.take_if(|end| end.as_str() > checkpoint && claim.starts_after(end));
-        if parent.epoch < claim.epoch {
+        self.end.take_if(|end| end.as_str() > checkpoint && ownership.starts_after(end));
+        if parent.epoch < ownership.epoch {
             // The epoch of a checkpoint that was copied here belongs to another location.
-            let wrote_parent = |earlier: &Claim| {
+            let wrote_parent = |earlier: &Ownership| {
                 let name = CheckpointName::new(checkpoint);
                 earlier.life == parent.life && name.is_ok_and(|name| !earlier.starts_after(&name))
             };
-            self.claim = self.catalog.claim(self.job, parent.epoch).await?.filter(wrote_parent);
+            self.ownership =
+                self.repository.ownership(self.job, parent.epoch).await?.filter(wrote_parent);
         }
         Ok(())
     }
 }
 
-impl Catalog {
+impl Repository {
     /// Returns the checkpoint that all readers but a resume default to: the
-    /// [latest](Catalog::latest) one, or the approved one if a quality limit withholds that.
+    /// [latest](Repository::latest) one, or the approved one if a quality limit withholds that.
     ///
     /// # Errors
-    /// Fails as [`Catalog::latest`] does, or if no checkpoint has passed the limit.
+    /// Fails as [`Repository::latest`] does, or if no checkpoint has passed the limit.
     pub async fn approved(&self, job: &str) -> Result<Latest, Error> {
         let latest = self.latest(job).await?;
         let Manifest { checkpoint, life, .. } = &latest.manifest;
@@ -154,9 +168,9 @@ impl Catalog {
     ///
     /// # Errors
     /// Fails with [`Error::Missing`] only if the job should start from scratch: the location has no
-    /// checkpoint, or none since a fresh start. Otherwise see [`Catalog::latest`].
+    /// checkpoint, or none since a fresh start. Otherwise see [`Repository::latest`].
     pub async fn resume_point(&self, job: &str) -> Result<CheckpointName, Error> {
-        let fresh = self.newest_claim(job).await?.filter(|claim| claim.started_fresh);
+        let fresh = self.newest_ownership(job).await?.filter(|ownership| ownership.started_fresh);
         let directory = self.store().full_name(&self.job_dir(job)?);
         match self.latest(job).await {
             Ok(latest) if fresh.as_ref().is_none_or(|fresh| fresh.life == latest.manifest.life) => {
@@ -187,7 +201,7 @@ impl Catalog {
         job: &str,
         count: usize,
     ) -> Result<Vec<CheckpointName>, Error> {
-        let mut history = History::new(self, job, self.newest_claim(job).await?).await?;
+        let mut history = History::new(self, job, self.newest_ownership(job).await?).await?;
         let mut names = Vec::new();
         while names.len() < count
             && let Some((name, manifest)) = history.next().await?

@@ -6,13 +6,13 @@
 //! attempt. The [`manifest`] lists all files with their sizes and checksums and is written last. A
 //! checkpoint does not exist until it has a manifest.
 //!
-//! To restore, [`catalog::Catalog`] finds the manifest and its chain of base checkpoints.
+//! To restore, [`repository::Repository`] finds the manifest and its chain of base checkpoints.
 //! A [`read::ShardReader`] streams the rows of each file, validates every tensor, and fails at the
 //! end unless the file's checksum matches the manifest. Neither direction makes a temporary copy.
 //! Exports and warm starts use a [`chain::ChainReader`], which yields each row only once.
 //!
-//! A [`claim`] names the one job that may write to a location, and records its restore or fresh
-//! start. The claims define the [`history`] from which a resume or a model server takes its model.
+//! An [`ownership`] names the one job that may write to a location, and records its restore or fresh
+//! start. The ownership records define the [`history`] from which a resume or a model server takes its model.
 //!
 //! This crate does not depend on servers or coordinators, which decide when to take a checkpoint
 //! and from which snapshot.
@@ -21,20 +21,20 @@
 #![warn(missing_docs)]
 
 mod attachment;
-pub mod catalog;
 pub mod chain;
 pub mod channel;
 mod checksum;
-pub mod claim;
 pub mod export;
 pub mod head;
 pub mod history;
 pub mod layout;
 pub mod manifest;
 pub mod name;
+pub mod ownership;
 mod progress;
 pub mod read;
 pub mod reference;
+pub mod repository;
 pub mod schedule;
 pub mod store;
 pub mod write;

@@ -51,7 +51,7 @@ pub struct Manifest {
     pub job: JobSpec,
     /// The random ID of the job's life. A fresh start draws a new one, and a restore keeps it.
     pub life: String,
-    /// The epoch of the [claim](crate::claim::Claim) under which the checkpoint was written.
+    /// The epoch of the [ownership](crate::ownership::Ownership) under which the checkpoint was written.
     pub writer_epoch: u64,
     /// The job's variables, in order of definition.
     pub variables: Vec<Variable>,

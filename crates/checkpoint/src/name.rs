@@ -4,7 +4,7 @@
 //! <store>/<job>/<checkpoint>/shard-00003.e2.n157.a1.safetensors  epoch 2, record 157, attempt 1
 //! <store>/<job>/<checkpoint>/manifest.json
 //! <store>/<job>/<checkpoint>/deleted                             deletion marker
-//! <store>/<job>/downpour-writer-000004.json                      claim of writer epoch 4
+//! <store>/<job>/downpour-writer-000004.json                      ownership of writer epoch 4
 //! <store>/<job>/downpour-attachment-sha256-9f86…0a08-4           attachment of 4 bytes
 //! <store>/<job>/downpour-reference-<checkpoint>.<expiry>         protects a checkpoint
 //! ```
@@ -128,15 +128,15 @@ pub fn job_from_dir_name(dir: &str) -> Option<String> {
     (job_dir_name(&job).as_deref() == Ok(dir)).then_some(job)
 }
 
-/// Returns the name of the claim of a writer epoch.
-pub(crate) fn claim_object(epoch: u64) -> String {
+/// Returns the name of the ownership of a writer epoch.
+pub(crate) fn ownership_object(epoch: u64) -> String {
     format!("downpour-writer-{epoch:06}.json")
 }
 
-/// The inverse of [`claim_object`].
-pub(crate) fn claim_epoch(name: &str) -> Option<u64> {
+/// The inverse of [`ownership_object`].
+pub(crate) fn ownership_epoch(name: &str) -> Option<u64> {
     let epoch: u32 = name.strip_prefix("downpour-writer-")?.strip_suffix(".json")?.parse().ok()?;
-    (claim_object(epoch.into()) == name).then_some(epoch.into())
+    (ownership_object(epoch.into()) == name).then_some(epoch.into())
 }
 
 /// Returns the name of a shard file.

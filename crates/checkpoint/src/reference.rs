@@ -13,9 +13,9 @@ use tokio::task::JoinHandle;
 use tracing::warn;
 
 use crate::Error;
-use crate::catalog::Catalog;
 use crate::manifest::Manifest;
 use crate::name::CheckpointName;
+use crate::repository::Repository;
 
 const PREFIX: &str = "downpour-reference-";
 /// How long a reference outlives a reader that was killed or paused.
@@ -48,7 +48,7 @@ fn parse(file: &str) -> Option<(CheckpointName, Duration)> {
     Some((CheckpointName::new(name).ok()?, Duration::from_nanos(expiry.parse().ok()?)))
 }
 
-impl Catalog {
+impl Repository {
     /// Keeps a checkpoint for a long read. If the store is read-only, this only logs a warning.
     ///
     /// # Errors
@@ -58,16 +58,16 @@ impl Catalog {
         let subject = (job.name.clone(), checkpoint.clone());
         let mut current = self.write_reference(&subject).await;
         let (wanted, mut released) = oneshot::channel();
-        let catalog = self.clone();
+        let repository = self.clone();
         let renewals = tokio::spawn(async move {
             while let Some(object) = current.take() {
                 if tokio::time::timeout(RENEWAL_INTERVAL, &mut released).await.is_err() {
                     current =
-                        catalog.write_reference(&subject).await.or_else(|| Some(object.clone()));
+                        repository.write_reference(&subject).await.or_else(|| Some(object.clone()));
                 }
                 if current.as_ref() != Some(&object) {
                     // A file that stays behind expires.
-                    _ = catalog.store().delete_quietly(&object).await;
+                    _ = repository.store().delete_quietly(&object).await;
                 }
             }
         });

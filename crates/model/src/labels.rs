@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::{BEST_LABEL, DESCRIPTION_LABEL, Manifest};
+use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_data::Inventory;
 use downpour_data::drift::InputProfile;
@@ -132,11 +132,11 @@ impl<T> Attached<T> {
     /// Fails if the attachment's file is damaged or cannot be read.
     pub async fn saved_content(
         &self,
-        catalog: &Catalog,
+        repository: &Repository,
         manifest: &Manifest,
     ) -> std::result::Result<Option<Vec<u8>>, downpour_checkpoint::Error> {
         let Some(name) = self.name(&manifest.labels) else { return Ok(None) };
-        Ok(Some(catalog.attachment(&manifest.job.name, name).await?.into()))
+        Ok(Some(repository.attachment(&manifest.job.name, name).await?.into()))
     }
 }
 

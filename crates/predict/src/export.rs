@@ -14,9 +14,9 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE, dense_file, header};
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::Repository;
 use downpour_core::hash::salt;
 use downpour_core::model::item_set;
 use downpour_core::model::spec::{Shape, Variable};
@@ -153,17 +153,17 @@ impl Options {
 /// Fails if the checkpoint is damaged, a file cannot be written, `options.data` cannot be read, the
 /// model cannot score raw rows, or its ONNX graph disagrees with the training model.
 pub async fn write(
-    catalog: &Catalog,
+    repository: &Repository,
     manifest: Manifest,
     directory: &Path,
     options: Options,
 ) -> Result<Summary> {
-    Box::pin(write_to(catalog, manifest, directory, None, options)).await
+    Box::pin(write_to(repository, manifest, directory, None, options)).await
 }
 
 /// Like [`write`], but puts the parts of a large model straight into a `shared` destination.
 async fn write_to(
-    catalog: &Catalog,
+    repository: &Repository,
     manifest: Manifest,
     directory: &Path,
     shared: Option<&Destination>,
@@ -181,16 +181,16 @@ async fn write_to(
     } else if options.graph.is_none() {
         let problem = format!("{NO_NETWORK}. To export without it, pass {}", Setting::WeightsOnly);
         let absent = || Error::model(format!("checkpoint {}", manifest.checkpoint), problem);
-        let graph = stored_graph(catalog, &manifest).await?.ok_or_else(absent)?;
+        let graph = stored_graph(repository, &manifest).await?.ok_or_else(absent)?;
         let repeat = |doubt| format!("when Python stored the network, it warned that {doubt}");
         warnings.extend(graph.doubt.as_deref().map(repeat));
         options.graph = Some(graph);
     }
-    let chain: Arc<[Manifest]> = catalog.chain(manifest.clone()).await?.into();
-    let bytes = catalog.chain_bytes(&chain)?;
+    let chain: Arc<[Manifest]> = repository.chain(manifest.clone()).await?.into();
+    let bytes = repository.chain_bytes(&chain)?;
     options.advance("read", 0, bytes, BYTES)?;
     let mut plan = Plan {
-        location: catalog.store().uri().into(),
+        location: repository.store().uri().into(),
         job: manifest.job.name.clone(),
         checkpoint: manifest.checkpoint.to_string(),
         row_type: serde_json::json!(options.rows).to_string(),
@@ -222,9 +222,9 @@ async fn write_to(
     let summary = Summary { parts: plan.parts, warnings, ..Summary::default() };
     let mut staged = Staged { directory: directory.into(), features, options, summary, data: None };
     // Without an inventory, opening the data only takes longer.
-    let inventory = INVENTORY.saved_content(catalog, &manifest).await.ok().flatten();
-    let dense = dense_file(catalog, &chain).await?;
-    let source = (catalog.clone(), chain);
+    let inventory = INVENTORY.saved_content(repository, &manifest).await.ok().flatten();
+    let dense = dense_file(repository, &chain).await?;
+    let source = (repository.clone(), chain);
     let (staged, model, converter) = blocking(move || {
         let inventory = inventory.and_then(|content| INVENTORY.decode(&content).ok());
         staged.write_file(DENSE_FILE, dense)?;
@@ -281,8 +281,8 @@ fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableIn
 ///
 /// # Errors
 /// Fails if the stored network cannot be read.
-pub async fn stored_graph(catalog: &Catalog, manifest: &Manifest) -> Result<Option<Graph>> {
-    if let Some(content) = GRAPH.saved_content(catalog, manifest).await? {
+pub async fn stored_graph(repository: &Repository, manifest: &Manifest) -> Result<Option<Graph>> {
+    if let Some(content) = GRAPH.saved_content(repository, manifest).await? {
         return Ok(Some(GRAPH.decode(&content)?));
     }
     let Some(model) = DESCRIPTION.get(&manifest.labels)? else { return Ok(None) };

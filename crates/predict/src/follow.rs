@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use downpour_checkpoint::Error as CheckpointError;
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::chain::Change;
 use downpour_checkpoint::channel::{Choice, LIVE};
-use downpour_checkpoint::claim::Claim;
 use downpour_checkpoint::history::History;
 use downpour_checkpoint::layout::Scope;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::ownership::Ownership;
 use downpour_checkpoint::read::ShardReader;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::item_set;
@@ -54,7 +54,7 @@ pub struct Follower {
     origin: Option<(String, CheckpointName)>,
     scratch: PathBuf,
     /// `None` until the location exists.
-    catalog: Option<Catalog>,
+    repository: Option<Repository>,
     current: Option<Arc<Predictor>>,
     /// The manifest of `current`, if it has been read.
     manifest: Option<Manifest>,
@@ -85,23 +85,23 @@ impl Follower {
             was_pinned: false,
             origin: None,
             scratch: scratch_dir.into(),
-            catalog: None,
+            repository: None,
             current: base,
             manifest: None,
             refused: BTreeSet::new(),
         };
         follower.origin = follower.life().map(str::to_owned).zip(follower.version());
-        match follower.catalog() {
-            Ok(catalog) => follower.catalog = Some(catalog),
+        match follower.repository() {
+            Ok(repository) => follower.repository = Some(repository),
             Err(Error::Checkpoint(CheckpointError::Missing(_))) => {}
             Err(error) => return Err(error),
         }
         Ok(follower)
     }
 
-    fn catalog(&self) -> Result<Catalog> {
-        let open = || Ok(Catalog::new(Store::open(&self.uri, Access::Read)?));
-        self.catalog.clone().map_or_else(open, Ok)
+    fn repository(&self) -> Result<Repository> {
+        let open = || Ok(Repository::new(Store::open(&self.uri, Access::Read)?));
+        self.repository.clone().map_or_else(open, Ok)
     }
 
     /// Follows another channel than `live`.
@@ -127,9 +127,9 @@ impl Follower {
     /// # Errors
     /// Fails if the location exists and cannot be read.
     pub async fn read_channel(&mut self) -> Result<()> {
-        let mut channels = match self.catalog() {
+        let mut channels = match self.repository() {
             Err(Error::Checkpoint(CheckpointError::Missing(_))) => BTreeMap::new(),
-            catalog => catalog?.channels(&self.job).await?,
+            repository => repository?.channels(&self.job).await?,
         };
         let channel = channels.remove(&self.channel).or_else(|| channels.remove(LIVE));
         let choice = channel.map(|channel| channel.choice);
@@ -149,7 +149,7 @@ impl Follower {
     /// current version stays after any error.
     pub async fn poll(&mut self) -> Result<Option<Arc<Predictor>>> {
         self.read_channel().await?;
-        let catalog = self.catalog()?;
+        let repository = self.repository()?;
         let moved = match self.choice.as_ref().and_then(Choice::pin) {
             Some(name) if self.refused.contains(&name) => {
                 let problem = "it is pinned, but cannot be served; pin another one";
@@ -157,54 +157,60 @@ impl Follower {
             }
             Some(name) if self.has(&name) => None,
             Some(name) => {
-                let manifest = catalog.manifest(&self.job, &name).await?;
-                Some(Box::pin(self.try_move(&catalog, name, Ok(manifest))).await?)
+                let manifest = repository.manifest(&self.job, &name).await?;
+                Some(Box::pin(self.try_move(&repository, name, Ok(manifest))).await?)
             }
-            None => Box::pin(self.follow(&catalog)).await?,
+            None => Box::pin(self.follow(&repository)).await?,
         };
         self.was_pinned = self.is_pinned();
         self.is_confirmed |= self.life() == self.choice.as_ref().map(|choice| &*choice.life);
         Ok(moved)
     }
 
-    /// Returns the life to follow, unless the location has no claim.
+    /// Returns the life to follow, unless the location has no ownership.
     async fn wanted_life(
         &self,
-        catalog: &Catalog,
-        newest: Option<&Claim>,
+        repository: &Repository,
+        newest: Option<&Ownership>,
     ) -> Result<Option<String>> {
         Ok(match (&self.choice, &self.origin, newest) {
             (Some(choice), ..) => Some(choice.life.clone()),
             (None, Some((life, version)), _) => {
-                let may_follow = |claim: &Claim| {
-                    claim.life == *life || (claim.life_was_restored && claim.starts_after(version))
+                let may_follow = |ownership: &Ownership| {
+                    ownership.life == *life
+                        || (ownership.life_was_restored && ownership.starts_after(version))
                 };
-                let claim = catalog.find_claim(&self.job, newest.cloned(), may_follow).await?;
-                Some(claim.map_or_else(|| life.clone(), |claim| claim.life))
+                let ownership =
+                    repository.find_ownership(&self.job, newest.cloned(), may_follow).await?;
+                Some(ownership.map_or_else(|| life.clone(), |ownership| ownership.life))
             }
-            (None, None, Some(newest)) => Some(catalog.default_life(&self.job, newest).await?),
+            (None, None, Some(newest)) => Some(repository.default_life(&self.job, newest).await?),
             (None, None, None) => None,
         })
     }
 
-    async fn follow(&mut self, catalog: &Catalog) -> Result<Option<Arc<Predictor>>> {
+    async fn follow(&mut self, repository: &Repository) -> Result<Option<Arc<Predictor>>> {
         let job = self.job.clone();
-        let newest = catalog.newest_claim(&job).await?;
-        let life = self.wanted_life(catalog, newest.as_ref()).await?;
+        let newest = repository.newest_ownership(&job).await?;
+        let life = self.wanted_life(repository, newest.as_ref()).await?;
         let is_wanted = |other: &str| life.as_ref().is_none_or(|life| life == other);
-        let claim =
-            catalog.find_claim(&job, newest.clone(), |claim| is_wanted(&claim.life)).await?;
-        let mut has_other_life = claim != newest;
+        let ownership = repository
+            .find_ownership(&job, newest.clone(), |ownership| is_wanted(&ownership.life))
+            .await?;
+        let mut has_other_life = ownership != newest;
         let goes_on = self.life().is_some_and(is_wanted) && !self.was_pinned && !self.is_damaged();
         let known = self.version().filter(|_| goes_on);
-        let mut history = History::new(catalog, &job, claim).await?.since(known);
+        let mut history = History::new(repository, &job, ownership).await?.since(known);
         while let Some((name, manifest)) = history.next_servable().await? {
             if manifest.as_ref().is_ok_and(|manifest| !is_wanted(&manifest.life)) {
                 has_other_life = true;
             } else if self.has(&name) {
                 break;
             } else if !self.refused.contains(&name) {
-                return self.try_move(catalog, name, manifest.map_err(Into::into)).await.map(Some);
+                return self
+                    .try_move(repository, name, manifest.map_err(Into::into))
+                    .await
+                    .map(Some);
             }
         }
         if has_other_life && self.choice.is_none() {
@@ -221,11 +227,11 @@ impl Follower {
     /// Moves to a checkpoint, or remembers that it cannot be served.
     async fn try_move(
         &mut self,
-        catalog: &Catalog,
+        repository: &Repository,
         name: CheckpointName,
         manifest: Result<Manifest>,
     ) -> Result<Arc<Predictor>> {
-        let moved = async { self.move_to(catalog, manifest?).await }.await;
+        let moved = async { self.move_to(repository, manifest?).await }.await;
         match &moved {
             Ok(_) => self.refused.retain(|refused| *refused > name),
             Err(error) if is_transient(error) => {}
@@ -251,15 +257,19 @@ impl Follower {
         CheckpointName::new(self.current.as_ref()?.version()).ok()
     }
 
-    async fn move_to(&mut self, catalog: &Catalog, target: Manifest) -> Result<Arc<Predictor>> {
+    async fn move_to(
+        &mut self,
+        repository: &Repository,
+        target: Manifest,
+    ) -> Result<Arc<Predictor>> {
         require_finished(&format!("checkpoint {}", target.checkpoint), &target.claims)?;
-        let model = Arc::new(match (&self.current, self.increments(catalog, &target).await?) {
-            _ if self.is_damaged() => Box::pin(self.export(catalog, &target)).await?,
-            (Some(current), Some(steps)) => self.apply(catalog, current, &steps).await?,
+        let model = Arc::new(match (&self.current, self.increments(repository, &target).await?) {
+            _ if self.is_damaged() => Box::pin(self.export(repository, &target)).await?,
+            (Some(current), Some(steps)) => self.apply(repository, current, &steps).await?,
             // The files of changes are optional, so a problem with them is no error.
-            _ => match Box::pin(self.apply_across_full(catalog, &target)).await {
+            _ => match Box::pin(self.apply_across_full(repository, &target)).await {
                 Ok(Some(model)) => model,
-                _ => self.export(catalog, &target).await?,
+                _ => self.export(repository, &target).await?,
             },
         });
         let replaced = self.current.replace(model.clone());
@@ -273,7 +283,7 @@ impl Follower {
     /// changes to the same variables.
     async fn increments(
         &self,
-        catalog: &Catalog,
+        repository: &Repository,
         target: &Manifest,
     ) -> Result<Option<Vec<Manifest>>> {
         let version = self.current.as_ref().map(|model| model.version());
@@ -282,7 +292,7 @@ impl Follower {
         };
         let mut chain = match &self.manifest {
             Some(current) if at + 1 == target.chain.len() => vec![current.clone(), target.clone()],
-            _ => catalog.chain_from(target.clone(), at).await?,
+            _ => repository.chain_from(target.clone(), at).await?,
         };
         Ok(are_consecutive(&chain).then(|| chain.split_off(1)))
     }
@@ -290,7 +300,7 @@ impl Follower {
     /// Reaches a `target` in the next chain, by the changes that were saved beside its first link.
     async fn apply_across_full(
         &self,
-        catalog: &Catalog,
+        repository: &Repository,
         target: &Manifest,
     ) -> Result<Option<Predictor>> {
         let Some((current, version)) = self.current.as_ref().zip(self.version()) else {
@@ -301,29 +311,29 @@ impl Follower {
         if *full <= version || sum(Table::changed_rows) > sum(|table| table.rows) / 2 {
             return Ok(None);
         }
-        let names = catalog.names(&self.job).await?;
+        let names = repository.names(&self.job).await?;
         let mut chain = match &self.manifest {
             Some(manifest) => vec![manifest.clone()],
-            None => vec![catalog.manifest(&self.job, &version).await?],
+            None => vec![repository.manifest(&self.job, &version).await?],
         };
         if let Some(last) = names.iter().rfind(|&name| name < full && *name > version) {
-            let last = catalog.manifest(&self.job, last).await?;
-            let Some(missed) = self.increments(catalog, &last).await? else { return Ok(None) };
+            let last = repository.manifest(&self.job, last).await?;
+            let Some(missed) = self.increments(repository, &last).await? else { return Ok(None) };
             chain.extend(missed);
         }
-        let mut next = catalog.chain(target.clone()).await?;
-        let bridge = catalog.as_increment(next.remove(0), &chain[chain.len() - 1]).await?;
+        let mut next = repository.chain(target.clone()).await?;
+        let bridge = repository.as_increment(next.remove(0), &chain[chain.len() - 1]).await?;
         let Some(bridge) = bridge else { return Ok(None) };
         chain.extend([bridge].into_iter().chain(next));
         if !are_consecutive(&chain) {
             return Ok(None);
         }
-        self.apply(catalog, current, &chain[1..]).await.map(Some)
+        self.apply(repository, current, &chain[1..]).await.map(Some)
     }
 
     async fn apply(
         &self,
-        catalog: &Catalog,
+        repository: &Repository,
         current: &Arc<Predictor>,
         steps: &[Manifest],
     ) -> Result<Predictor> {
@@ -339,15 +349,15 @@ impl Follower {
         }
         let mut unread = files.as_slice();
         while !unread.is_empty() {
-            let readers = catalog.open_some(unread).await?;
+            let readers = repository.open_some(unread).await?;
             unread = &unread[readers.len()..];
             delta = blocking(move || readers.into_iter().try_fold(delta, Delta::read)).await?;
         }
         blocking(move || delta.finish()).await
     }
 
-    async fn export(&self, catalog: &Catalog, target: &Manifest) -> Result<Predictor> {
-        let graph = export::stored_graph(catalog, target).await?;
+    async fn export(&self, repository: &Repository, target: &Manifest) -> Result<Predictor> {
+        let graph = export::stored_graph(repository, target).await?;
         let mut options = Options { data: Some(Vec::new()), graph, ..Options::default() };
         if let Some(shared) = self.current.as_ref().map(|model| &model.shared) {
             (options.rows, options.unseen) = (shared.features.row_type, shared.features.unseen);
@@ -366,7 +376,7 @@ impl Follower {
         }
         // The mapped tables outlive their directory.
         let directory = tempfile::tempdir_in(&self.scratch).map_err(Error::io(&self.scratch))?;
-        export::write(catalog, target.clone(), directory.path(), options).await?;
+        export::write(repository, target.clone(), directory.path(), options).await?;
         let current = self.current.clone();
         blocking(move || {
             let mut model = Predictor::load(&directory.path().to_string_lossy())?;

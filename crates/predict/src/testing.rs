@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::channel::{Channel, Choice, LIVE};
 use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_checkpoint::write::ShardFile;
 use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
@@ -66,7 +66,7 @@ pub fn write_export(directory: &Path) {
 
 /// Writes the checkpoints of the tiny job.
 pub struct TinyJob {
-    catalog: Catalog,
+    repository: Repository,
     latest: Option<Manifest>,
     saved: u64,
 }
@@ -74,23 +74,23 @@ pub struct TinyJob {
 impl TinyJob {
     /// Sets the channel `live` to a checkpoint, or with `None` to the newest one.
     pub async fn pin(&self, revision: u64, version: Option<&str>) {
-        let life = self.catalog.latest(JOB).await.expect("a checkpoint").manifest.life;
+        let life = self.repository.latest(JOB).await.expect("a checkpoint").manifest.life;
         let choice = Choice { life, pinned: version.map(Into::into), previous_life: None };
         let channel = Channel { revision, choice };
-        self.catalog.set_channel(JOB, LIVE, &channel).await.expect("a new revision");
+        self.repository.set_channel(JOB, LIVE, &channel).await.expect("a new revision");
     }
 
     /// Creates a job that saves its checkpoints in an absolute `directory`.
     #[must_use]
     pub fn new(directory: &Path) -> Self {
         let store = Store::open(&format!("file://{}", directory.display()), Access::Write);
-        Self { catalog: Catalog::new(store.expect("a directory")), latest: None, saved: 0 }
+        Self { repository: Repository::new(store.expect("a directory")), latest: None, saved: 0 }
     }
 
     /// Returns the location of the checkpoints.
     #[must_use]
     pub fn uri(&self) -> &str {
-        self.catalog.store().uri()
+        self.repository.store().uri()
     }
 
     /// Saves a checkpoint that has exactly `rows`, or that adds them to the previous one if it is
@@ -105,12 +105,12 @@ impl TinyJob {
         let file = ShardFile::new(owner, &snapshot(rows, weight, lsn, newer_than));
         let file = file.expect("a valid snapshot");
         let checkpoint = CheckpointName::at(self.saved, 0);
-        let entry = self.catalog.create_file(JOB, &checkpoint, shard, 0, file).await;
+        let entry = self.repository.create_file(JOB, &checkpoint, shard, 0, file).await;
         let schema = Schema::parse(SCHEMA).expect("a valid schema");
         let model = ModelSpec::new(None, Some(schema));
         let network = GRAPH.encode(&graph());
         let attachment = name_of(&network);
-        let saved = self.catalog.save_attachment(JOB, attachment, &[network.into()]).await;
+        let saved = self.repository.save_attachment(JOB, attachment, &[network.into()]).await;
         saved.expect("the attachment is written");
         let labels = [
             (DESCRIPTION.key().into(), DESCRIPTION.print(Some(&model))),
@@ -132,7 +132,7 @@ impl TinyJob {
             task_queue: None,
             consistency: Default::default(),
         };
-        self.catalog.create_manifest(&manifest).await.expect("the manifest is written");
+        self.repository.create_manifest(&manifest).await.expect("the manifest is written");
         self.latest.insert(manifest).checkpoint.to_string()
     }
 
@@ -144,7 +144,7 @@ impl TinyJob {
         let exporter =
             export::Exporter::new(Some(&directory.to_string_lossy()), None, options).await?;
         let latest = self.latest.clone().expect("a checkpoint was saved");
-        Ok(Box::pin(exporter.run(&self.catalog, latest)).await?.summary)
+        Ok(Box::pin(exporter.run(&self.repository, latest)).await?.summary)
     }
 }
 

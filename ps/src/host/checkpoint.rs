@@ -8,10 +8,10 @@ pub(crate) mod restore;
 pub(crate) mod take;
 
 use downpour_checkpoint::Error;
-use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 
 /// Opens a checkpoint store, and probes it on first use.
-pub(crate) async fn catalog(uri: &str, access: Access) -> Result<Catalog, Error> {
-    Store::connect(uri, access).await.map(Catalog::new)
+pub(crate) async fn repository(uri: &str, access: Access) -> Result<Repository, Error> {
+    Store::connect(uri, access).await.map(Repository::new)
 }

@@ -5,9 +5,9 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::{Repository, chain_files};
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::id::{JobId, ShardId};
 use downpour_local::Process;
@@ -80,26 +80,26 @@ impl Workspace {
         let view = cluster.status().view.unwrap();
         let back = view.restore.expect("the whole job is restored");
         let name = CheckpointName::new(back.checkpoint.as_str()).unwrap();
-        let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
-        wait(catalog.manifest("clicks", &name)).unwrap()
+        let repository = Repository::new(Store::open(&self.uri(), Access::Read).unwrap());
+        wait(repository.manifest("clicks", &name)).unwrap()
     }
 
     /// Waits until the latest complete checkpoint satisfies `good`, and returns it.
     fn checkpoint(&self, good: impl Fn(&Manifest) -> bool) -> Manifest {
-        let catalog = Catalog::new(Store::open(&self.uri(), Access::Write).unwrap());
+        let repository = Repository::new(Store::open(&self.uri(), Access::Write).unwrap());
         wait_for("there is such a checkpoint", || {
-            Some(wait(catalog.latest("clicks")).ok()?.manifest).filter(&good)
+            Some(wait(repository.latest("clicks")).ok()?.manifest).filter(&good)
         })
     }
 
     /// Returns the number of pushes in a checkpoint, counted as updates of the dense weights.
     fn pushes(&self, manifest: &Manifest) -> u64 {
-        let catalog = Catalog::new(Store::open(&self.uri(), Access::Read).unwrap());
-        let chain = wait(catalog.chain(manifest.clone())).unwrap();
+        let repository = Repository::new(Store::open(&self.uri(), Access::Read).unwrap());
+        let chain = wait(repository.chain(manifest.clone())).unwrap();
         let shards = (0..manifest.job.shards).map(ShardId);
         let steps = shards.map(|shard| {
             let (newest, _) = chain_files(&chain, shard).unwrap().pop().unwrap();
-            let file = wait(catalog.open_file(newest, shard)).unwrap();
+            let file = wait(repository.open_file(newest, shard)).unwrap();
             let variables = &file.header().metadata.variables;
             let dense = variables.iter().zip(&manifest.variables);
             let dense = dense.filter(|(_, variable)| variable.spec.name.starts_with("net/"));

@@ -2,8 +2,8 @@
 //! (docs/internals/protocol.md 6 and 8).
 
 use anyhow::{Context, Result, ensure};
-use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::{Repository, chain_files};
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::id::ShardId;
 use downpour_proto::v1::snapshot_chunk::Chunk;
@@ -23,18 +23,18 @@ pub(crate) async fn check(shared: &Shared) {
 }
 
 async fn check_all() -> Result<()> {
-    let catalog = Catalog::new(Store::open(CHECKPOINTS, Access::Read)?);
-    for (name, manifest) in catalog.list(JOB).await? {
+    let repository = Repository::new(Store::open(CHECKPOINTS, Access::Read)?);
+    for (name, manifest) in repository.list(JOB).await? {
         let manifest = manifest.with_context(|| name.to_string())?;
-        let verified = catalog.verify(manifest.clone(), |_, _| ()).await;
+        let verified = repository.verify(manifest.clone(), |_, _| ()).await;
         verified.with_context(|| name.to_string())?;
-        check_rows(&catalog, manifest).await.with_context(|| name.to_string())?;
+        check_rows(&repository, manifest).await.with_context(|| name.to_string())?;
     }
     Ok(())
 }
 
-async fn check_rows(catalog: &Catalog, manifest: Manifest) -> Result<()> {
-    let chain = catalog.chain(manifest).await?;
+async fn check_rows(repository: &Repository, manifest: Manifest) -> Result<()> {
+    let chain = repository.chain(manifest).await?;
     let Some(newest) = chain.last() else { return Ok(()) };
     let trained = newest.variables.iter().find(|variable| variable.spec.name == TRAINED);
     let shards = newest.job.shards;
@@ -42,7 +42,7 @@ async fn check_rows(catalog: &Catalog, manifest: Manifest) -> Result<()> {
         // The loader fails if a table ends up with other rows than it had at the snapshot.
         let mut loader = Loader::new(ShardIdentity { shard, shards, seed: newest.job.seed });
         for (manifest, _) in chain_files(&chain, shard)? {
-            let mut reader = catalog.open_file(manifest, shard).await?;
+            let mut reader = repository.open_file(manifest, shard).await?;
             while let Some(piece) = reader.next_piece()? {
                 if let Chunk::Rows(rows) = &piece
                     && trained.is_some_and(|variable| variable.id.0 == rows.variable)

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_client::{
     Coordinators, Job, PushBatch, RowGradients, Session, SessionOptions, TableRows,
@@ -123,7 +123,7 @@ impl Operator {
         let connect = |(host, _)| Coordinators::new(vec![address(host)]).expect("an address");
         let clusters = HOSTS.map(connect);
         let mut operator = Self { clusters, active: 0, count: 0.0, saved: Vec::new(), current: 0 };
-        let catalog = Catalog::new(Store::open(CHECKPOINTS, Access::Read)?);
+        let repository = Repository::new(Store::open(CHECKPOINTS, Access::Read)?);
         let mut rng = Rng::new(seed, 700);
         operator.train().await?;
         operator.save().await?;
@@ -143,7 +143,7 @@ impl Operator {
                 }
                 _ => operator.save().await?,
             }
-            let found = catalog.latest(JOB).await?.manifest.checkpoint;
+            let found = repository.latest(JOB).await?.manifest.checkpoint;
             let (expected, _) = &operator.saved[operator.current];
             ensure!(found.as_str() == expected, "the current model is {found}, not {expected}");
             operator.train().await?;

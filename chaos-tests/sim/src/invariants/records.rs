@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_client::Coordinators;
 use downpour_core::id::ShardId;
@@ -134,8 +134,8 @@ fn check(shared: &Shared, updates: &[f32]) {
 
 /// Checks that the checkpoints that were never restored have a readable task queue too.
 async fn check_manifests() -> Result<()> {
-    let catalog = Catalog::new(Store::open(CHECKPOINTS, Access::Read)?);
-    for (name, manifest) in catalog.list(JOB).await? {
+    let repository = Repository::new(Store::open(CHECKPOINTS, Access::Read)?);
+    for (name, manifest) in repository.list(JOB).await? {
         ensure!(manifest?.task_queue.is_some(), "checkpoint {name} has no task queue");
     }
     Ok(())

@@ -68,7 +68,7 @@ async fn checkpoint_is_aborted_after_its_timeout() {
 async fn manifest_is_not_written_while_shard_files_are_missing() {
     let directory = tempfile::tempdir().expect("create temporary directory");
     let uri = format!("file://{}", directory.path().display());
-    let catalog = Catalog::new(open(&uri, Access::Write).await.expect("open store"));
+    let repository = Repository::new(open(&uri, Access::Write).await.expect("open store"));
     let (mut machine, _) = Machine::with_job(1, 1);
     let name = CheckpointName::at(1, 0);
     for command in [start_in(&uri, name.as_str()), saved(name.as_str(), 1, 9)] {
@@ -77,15 +77,15 @@ async fn manifest_is_not_written_while_shard_files_are_missing() {
     let manifest = machine.state.cluster().job(JobId(1)).and_then(Job::manifest);
     let manifest = manifest.expect("all shards are reported as saved");
     // The servers wrote to their own local directories at the same path.
-    let missing = commit_manifest(&catalog, &manifest).await;
+    let missing = commit_manifest(&repository, &manifest).await;
     assert!(matches!(missing, Err(StoreError::Missing(_))), "{missing:?}");
     assert_eq!(directory.path().read_dir().expect("readable").count(), 0);
     let file = format!("ctr/{name}/{}", manifest.files[0].object(ShardId(0)));
     let content = std::io::Cursor::new(vec![0u8; 7]);
-    let mounted = catalog.store().create(&file, 7, content);
+    let mounted = repository.store().create(&file, 7, content);
     mounted.await.expect("create shard file");
-    assert_eq!(commit_manifest(&catalog, &manifest).await.expect("all files exist"), None);
-    assert_eq!(catalog.list("ctr").await.expect("readable").len(), 1);
+    assert_eq!(commit_manifest(&repository, &manifest).await.expect("all files exist"), None);
+    assert_eq!(repository.list("ctr").await.expect("readable").len(), 1);
 }
 
 #[test]

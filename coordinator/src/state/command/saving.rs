@@ -63,10 +63,10 @@ pub struct UpdateLocation {
 /// What the leader has learned about a location.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum LocationChange {
-    /// The job has claimed this writer epoch.
+    /// The job has acquired this writer epoch.
     #[prost(uint64, tag = "3")]
-    Claimed(u64),
-    /// Another cluster has claimed this writer epoch.
+    Acquired(u64),
+    /// Another cluster has acquired this writer epoch.
     #[prost(uint64, tag = "4")]
     TakenOver(u64),
     /// The job has not changed since this checkpoint.

@@ -2,13 +2,13 @@
 
 use crate::support::{JOB, checkpoint, normalize, owner, pieces, store_in, write};
 use downpour_checkpoint::Error;
-use downpour_checkpoint::catalog::{Catalog, chain_files};
 use downpour_checkpoint::chain::{ChainReader, Rows};
 use downpour_checkpoint::export::dense_file;
 use downpour_checkpoint::layout::Scope;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
+use downpour_checkpoint::repository::{Repository, chain_files};
 use downpour_checkpoint::store::{Access, Store, Stored};
 use downpour_checkpoint::write::{ShardWriter, VariableSize};
 use downpour_core::id::{Lsn, ShardId, VariableId};
@@ -21,7 +21,7 @@ use std::io::Cursor;
 type Weights = BTreeMap<(u32, u64), Vec<u8>>;
 
 /// Returns the weights by variable and key.
-async fn weights(catalog: &Catalog, chain: &[Manifest]) -> Result<Weights, Error> {
+async fn weights(repository: &Repository, chain: &[Manifest]) -> Result<Weights, Error> {
     let add = |all: &mut Weights, rows: Rows| {
         for (key, row) in rows.iter() {
             assert!(all.insert((rows.variable.0, key), row.into()).is_none());
@@ -30,8 +30,9 @@ async fn weights(catalog: &Catalog, chain: &[Manifest]) -> Result<Weights, Error
     };
     let mut all = Weights::new();
     for shard in (0..chain[0].job.shards).map(ShardId) {
-        all =
-            ChainReader::new(catalog, &chain.into(), shard, Scope::Weights)?.fold(all, add).await?;
+        all = ChainReader::new(repository, &chain.into(), shard, Scope::Weights)?
+            .fold(all, add)
+            .await?;
     }
     Ok(all)
 }
@@ -159,7 +160,7 @@ fn manifest_of_another_version_is_refused_as_such() {
 #[tokio::test]
 async fn manifest_totals_do_not_overflow() {
     let dir = tempfile::tempdir().unwrap();
-    let mut manifest = checkpoint(&Catalog::new(store_in(dir.path())), 1, &[], 4).await;
+    let mut manifest = checkpoint(&Repository::new(store_in(dir.path())), 1, &[], 4).await;
     manifest.files.iter_mut().for_each(|file| (file.bytes, file.rows) = (u64::MAX, u64::MAX));
     assert_eq!((manifest.bytes(), manifest.rows()), (u64::MAX, u64::MAX));
 }
@@ -167,10 +168,10 @@ async fn manifest_totals_do_not_overflow() {
 #[tokio::test]
 async fn damaged_file_is_rejected_and_latest_falls_back() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let first = checkpoint(&catalog, 1, &[], 400).await;
-    let second = checkpoint(&catalog, 2, &[], 500).await;
-    let verify = |manifest| catalog.verify(manifest, |_, _| {});
+    let repository = Repository::new(store_in(dir.path()));
+    let first = checkpoint(&repository, 1, &[], 400).await;
+    let second = checkpoint(&repository, 2, &[], 500).await;
+    let verify = |manifest| repository.verify(manifest, |_, _| {});
     verify(first.clone()).await.unwrap();
     verify(second.clone()).await.unwrap();
 
@@ -190,14 +191,14 @@ async fn damaged_file_is_rejected_and_latest_falls_back() {
     about(verify(second.clone()).await.unwrap_err(), "checksum");
     let header = 8 + u64::from_le_bytes(complete[..8].try_into().unwrap()) as usize;
     fs::write(&path, &complete).unwrap();
-    let intact = weights(&catalog, std::slice::from_ref(&second)).await.unwrap();
+    let intact = weights(&repository, std::slice::from_ref(&second)).await.unwrap();
     let in_tensors = (header..complete.len()).step_by(3001);
     for at in [0, 9, complete.len() / 2, complete.len() - 1].into_iter().chain(in_tensors) {
         let mut flipped = complete.clone();
         flipped[at] ^= 4;
         fs::write(&path, &flipped).unwrap();
         about(verify(second.clone()).await.unwrap_err(), "checksum");
-        match weights(&catalog, std::slice::from_ref(&second)).await {
+        match weights(&repository, std::slice::from_ref(&second)).await {
             Ok(read) => assert!(read == intact, "only the optimizer state is damaged"),
             Err(error) => about(error, "checksum"),
         }
@@ -205,22 +206,22 @@ async fn damaged_file_is_rejected_and_latest_falls_back() {
     fs::remove_file(&path).unwrap();
     about(verify(second.clone()).await.unwrap_err(), "not found");
     verify(first.clone()).await.unwrap();
-    assert_eq!(catalog.latest(JOB).await.unwrap().manifest, first, "a file is missing");
+    assert_eq!(repository.latest(JOB).await.unwrap().manifest, first, "a file is missing");
     fs::write(&path, &complete[..complete.len() - 1]).unwrap();
-    assert_eq!(catalog.latest(JOB).await.unwrap().manifest, first, "a file is truncated");
+    assert_eq!(repository.latest(JOB).await.unwrap().manifest, first, "a file is truncated");
 
     fs::write(&path, &complete).unwrap();
-    assert_eq!(catalog.latest(JOB).await.unwrap().manifest, second);
+    assert_eq!(repository.latest(JOB).await.unwrap().manifest, second);
     let manifest = path.with_file_name("manifest.json");
     let text = fs::read(&manifest).unwrap();
     for at in 0..text.len() - 1 {
         let mut flipped = text.clone();
         flipped[at] ^= 1;
         fs::write(&manifest, &flipped).unwrap();
-        let error = catalog.manifest(JOB, &second.checkpoint).await.unwrap_err();
+        let error = repository.manifest(JOB, &second.checkpoint).await.unwrap_err();
         assert!(error.to_string().contains("manifest.json"), "{error}");
     }
-    assert_eq!(catalog.latest(JOB).await.unwrap().manifest, first);
+    assert_eq!(repository.latest(JOB).await.unwrap().manifest, first);
 }
 
 #[tokio::test]
@@ -252,14 +253,14 @@ async fn create_never_overwrites_or_leaves_partial_objects() {
 #[tokio::test]
 async fn base_is_retained_while_an_incremental_needs_it() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let full = checkpoint(&catalog, 1, &[], 4_000).await;
-    let one = checkpoint(&catalog, 2, &[&full], 30).await;
-    let two = checkpoint(&catalog, 3, &[&full, &one], 30).await;
-    let other = checkpoint(&catalog, 4, &[], 400).await;
+    let repository = Repository::new(store_in(dir.path()));
+    let full = checkpoint(&repository, 1, &[], 4_000).await;
+    let one = checkpoint(&repository, 2, &[&full], 30).await;
+    let two = checkpoint(&repository, 3, &[&full, &one], 30).await;
+    let other = checkpoint(&repository, 4, &[], 400).await;
     assert!(two.bytes() < full.bytes() / 2);
 
-    let chain = catalog.chain(two.clone()).await.unwrap();
+    let chain = repository.chain(two.clone()).await.unwrap();
     let order: Vec<_> = chain_files(&chain, ShardId(0))
         .unwrap()
         .iter()
@@ -267,23 +268,23 @@ async fn base_is_retained_while_an_incremental_needs_it() {
         .collect();
     assert_eq!(order, [full.files[0].lsn, one.files[0].lsn, two.files[0].lsn]);
     assert!(chain_files(&[full.clone(), two.clone()], ShardId(0)).is_err(), "a gap");
-    catalog.verify(two.clone(), |_, _| {}).await.unwrap();
+    repository.verify(two.clone(), |_, _| {}).await.unwrap();
 
-    let needed = catalog.delete(JOB, &full.checkpoint).await;
+    let needed = repository.delete(JOB, &full.checkpoint).await;
     assert!(matches!(&needed, Err(Error::Needed { by, .. }) if *by == one.checkpoint.to_string()));
-    let kept = catalog.prune(JOB, 2, &[]).await.unwrap();
+    let kept = repository.prune(JOB, 2, &[]).await.unwrap();
     assert_eq!((kept.kept.len(), kept.deleted.len()), (4, 0));
-    catalog.delete(JOB, &two.checkpoint).await.unwrap();
+    repository.delete(JOB, &two.checkpoint).await.unwrap();
     let used = std::slice::from_ref(&one.checkpoint);
-    let kept = catalog.prune(JOB, 1, used).await.unwrap();
+    let kept = repository.prune(JOB, 1, used).await.unwrap();
     assert_eq!((kept.kept.len(), kept.deleted.len()), (3, 0), "a checkpoint in use is retained");
-    let kept = catalog.prune(JOB, 1, &[]).await.unwrap();
+    let kept = repository.prune(JOB, 1, &[]).await.unwrap();
     assert_eq!(kept.kept, std::slice::from_ref(&other.checkpoint));
     assert_eq!(kept.deleted, [one.checkpoint, full.checkpoint]);
-    assert_eq!(catalog.list(JOB).await.unwrap().len(), 1);
-    catalog.sweep(JOB, &other.checkpoint, &[]).await.unwrap();
+    assert_eq!(repository.list(JOB).await.unwrap().len(), 1);
+    repository.sweep(JOB, &other.checkpoint, &[]).await.unwrap();
     assert_eq!(
-        catalog.names(JOB).await.unwrap(),
+        repository.names(JOB).await.unwrap(),
         [other.checkpoint],
         "the deletion markers are removed"
     );
@@ -292,52 +293,52 @@ async fn base_is_retained_while_an_incremental_needs_it() {
 #[tokio::test]
 async fn stale_leader_cannot_revive_a_deleted_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let deleted = checkpoint(&catalog, 1, &[], 40).await;
-    let kept = checkpoint(&catalog, 2, &[], 40).await;
-    catalog.delete(JOB, &deleted.checkpoint).await.unwrap();
-    let late = catalog.create_manifest(&deleted).await;
+    let repository = Repository::new(store_in(dir.path()));
+    let deleted = checkpoint(&repository, 1, &[], 40).await;
+    let kept = checkpoint(&repository, 2, &[], 40).await;
+    repository.delete(JOB, &deleted.checkpoint).await.unwrap();
+    let late = repository.create_manifest(&deleted).await;
     assert!(matches!(late, Err(Error::Missing(_))), "{late:?}");
     // The stale leader writes the manifest and pauses again before checking for the marker.
     let object = format!("{JOB}/{}/manifest.json", deleted.checkpoint);
     let json = deleted.to_json();
-    catalog.store().create(&object, json.len() as u64, Cursor::new(json)).await.unwrap();
-    let listed = catalog.list(JOB).await.unwrap();
+    repository.store().create(&object, json.len() as u64, Cursor::new(json)).await.unwrap();
+    let listed = repository.list(JOB).await.unwrap();
     assert_eq!(listed.iter().map(|(name, _)| name).collect::<Vec<_>>(), [&kept.checkpoint]);
-    let found = catalog.manifest(JOB, &deleted.checkpoint).await;
+    let found = repository.manifest(JOB, &deleted.checkpoint).await;
     assert!(matches!(found, Err(Error::Missing(_))), "{found:?}");
 }
 
 #[tokio::test]
 async fn checkpoint_without_manifest_is_unlisted_and_swept() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    assert!(matches!(catalog.latest(JOB).await, Err(Error::Missing(_))));
-    let complete = checkpoint(&catalog, 1, &[], 40).await;
+    let repository = Repository::new(store_in(dir.path()));
+    assert!(matches!(repository.latest(JOB).await, Err(Error::Missing(_))));
+    let complete = checkpoint(&repository, 1, &[], 40).await;
     let name = CheckpointName::at(2, 0);
     let file = write(ShardId(0), &pieces(ShardId(0), Lsn(0), 40));
-    catalog.create_file(JOB, &name, ShardId(0), 1, file).await.unwrap();
-    assert_eq!(catalog.list(JOB).await.unwrap().len(), 1);
-    assert_eq!(catalog.names(JOB).await.unwrap().len(), 2);
-    let needed = catalog.delete_all(JOB, std::slice::from_ref(&name)).await.unwrap();
+    repository.create_file(JOB, &name, ShardId(0), 1, file).await.unwrap();
+    assert_eq!(repository.list(JOB).await.unwrap().len(), 1);
+    assert_eq!(repository.names(JOB).await.unwrap().len(), 2);
+    let needed = repository.delete_all(JOB, std::slice::from_ref(&name)).await.unwrap();
     assert_eq!(needed, []);
     // A slow server writes its file after the deletion.
     let file = write(ShardId(0), &pieces(ShardId(0), Lsn(0), 40));
-    catalog.create_file(JOB, &name, ShardId(0), 2, file).await.unwrap();
-    assert_eq!(catalog.list(JOB).await.unwrap().len(), 1);
-    catalog.sweep(JOB, &CheckpointName::at(3, 0), &[]).await.unwrap();
-    assert_eq!(catalog.names(JOB).await.unwrap(), std::slice::from_ref(&complete.checkpoint));
-    assert_eq!(catalog.jobs().await.unwrap(), [JOB]);
+    repository.create_file(JOB, &name, ShardId(0), 2, file).await.unwrap();
+    assert_eq!(repository.list(JOB).await.unwrap().len(), 1);
+    repository.sweep(JOB, &CheckpointName::at(3, 0), &[]).await.unwrap();
+    assert_eq!(repository.names(JOB).await.unwrap(), std::slice::from_ref(&complete.checkpoint));
+    assert_eq!(repository.jobs().await.unwrap(), [JOB]);
     // A checkpoint can be aborted just before its manifest is written; it is then deleted too.
-    catalog.delete_all(JOB, std::slice::from_ref(&complete.checkpoint)).await.unwrap();
-    assert_eq!(catalog.list(JOB).await.unwrap().len(), 0);
+    repository.delete_all(JOB, std::slice::from_ref(&complete.checkpoint)).await.unwrap();
+    assert_eq!(repository.list(JOB).await.unwrap().len(), 0);
 }
 
 #[tokio::test]
 async fn staging_files_of_a_killed_writer_are_deleted() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let complete = checkpoint(&catalog, 2, &[], 40).await;
+    let repository = Repository::new(store_in(dir.path()));
+    let complete = checkpoint(&repository, 2, &[], 40).await;
     let [alone, marked] = [1, 3].map(|at| CheckpointName::at(at, 0));
     for name in [&alone, &marked, &complete.checkpoint] {
         let dir = dir.path().join(JOB).join(name.as_str());
@@ -345,32 +346,32 @@ async fn staging_files_of_a_killed_writer_are_deleted() {
         fs::write(dir.join("shard-00000.e1.n1.a1.safetensors#1"), "half").unwrap();
     }
     let deleted = [marked.clone(), complete.checkpoint];
-    assert_eq!(catalog.delete_all(JOB, &deleted).await.unwrap(), []);
+    assert_eq!(repository.delete_all(JOB, &deleted).await.unwrap(), []);
     for name in &deleted {
         let left = fs::read_dir(dir.path().join(JOB).join(name.as_str())).unwrap();
         let left: Vec<_> = left.map(|file| file.unwrap().file_name()).collect();
         assert_eq!(left, ["deleted"]);
     }
-    catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
-    assert!(catalog.names(JOB).await.unwrap().is_empty());
+    repository.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
+    assert!(repository.names(JOB).await.unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn foreign_files_survive_every_deletion() {
     let dir = tempfile::tempdir().unwrap();
-    crate::support::check_foreign_files_survive(&Catalog::new(store_in(dir.path()))).await;
+    crate::support::check_foreign_files_survive(&Repository::new(store_in(dir.path()))).await;
 }
 
 #[tokio::test]
 async fn foreign_files_that_resemble_staging_files_survive() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let name = checkpoint(&catalog, 1, &[], 40).await.checkpoint;
+    let repository = Repository::new(store_in(dir.path()));
+    let name = checkpoint(&repository, 1, &[], 40).await.checkpoint;
     let folder = dir.path().join(JOB).join(name.as_str());
     let files = ["notes#1", "#notes.txt#", "manifest.json#old"].map(|file| folder.join(file));
     files.iter().for_each(|file| fs::write(file, "mine").unwrap());
-    catalog.delete(JOB, &name).await.unwrap();
-    catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
+    repository.delete(JOB, &name).await.unwrap();
+    repository.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
     assert!(files.iter().all(|file| file.exists()));
     assert_eq!(fs::read_dir(folder).unwrap().count(), files.len());
 }
@@ -378,7 +379,7 @@ async fn foreign_files_that_resemble_staging_files_survive() {
 #[tokio::test]
 async fn sweep_finds_leftovers_among_many_kept_checkpoints() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
+    let repository = Repository::new(store_in(dir.path()));
     // The job was restored from the first checkpoint; the second was deleted.
     let names: Vec<_> = (1..200).map(|at| CheckpointName::at(at, 0)).collect();
     for (at, name) in names.iter().enumerate() {
@@ -387,22 +388,22 @@ async fn sweep_finds_leftovers_among_many_kept_checkpoints() {
         fs::write(dir.join(if at == 1 { "deleted" } else { "manifest.json" }), "{}").unwrap();
     }
     let kept = [&names[..1], &names[2..]].concat();
-    catalog.sweep(JOB, &CheckpointName::at(999, 0), &kept).await.unwrap();
-    assert_eq!(catalog.names(JOB).await.unwrap(), kept);
+    repository.sweep(JOB, &CheckpointName::at(999, 0), &kept).await.unwrap();
+    assert_eq!(repository.names(JOB).await.unwrap(), kept);
 }
 
 #[tokio::test]
 async fn base_deletion_and_incremental_write_detect_each_other() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let full = checkpoint(&catalog, 1, &[], 400).await;
-    let one = checkpoint(&catalog, 2, &[&full], 30).await;
+    let repository = Repository::new(store_in(dir.path()));
+    let full = checkpoint(&repository, 1, &[], 400).await;
+    let one = checkpoint(&repository, 2, &[&full], 30).await;
     // The deletion first listed before the incremental checkpoint existed, and lists again after
     // marking.
     let base = std::slice::from_ref(&full.checkpoint);
-    let needed = catalog.delete_all(JOB, base).await.unwrap();
+    let needed = repository.delete_all(JOB, base).await.unwrap();
     assert_eq!(needed, [(full.checkpoint.clone(), one.checkpoint.clone())]);
-    catalog.verify(one.clone(), |_, _| {}).await.expect("the base is retained");
+    repository.verify(one.clone(), |_, _| {}).await.expect("the base is retained");
 
     // The writer first checked before the marker existed, and checks again after writing its
     // manifest. Another deletion may have listed before either incremental checkpoint existed,
@@ -412,12 +413,12 @@ async fn base_deletion_and_incremental_write_detect_each_other() {
         chain: vec![full.checkpoint.clone()],
         ..one.clone()
     };
-    let late = catalog.create_manifest(&two).await;
+    let late = repository.create_manifest(&two).await;
     assert!(
         matches!(&late, Err(Error::Missing(base)) if base.contains(full.checkpoint.as_str())),
         "{late:?}"
     );
-    let listed = catalog.list(JOB).await.unwrap();
+    let listed = repository.list(JOB).await.unwrap();
     assert_eq!(
         listed.len(),
         1,
@@ -428,38 +429,38 @@ async fn base_deletion_and_incremental_write_detect_each_other() {
 #[tokio::test]
 async fn marked_base_stays_readable_for_existing_dependents() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let full = checkpoint(&catalog, 1, &[], 400).await;
-    let one = checkpoint(&catalog, 2, &[&full], 30).await;
-    assert_eq!(catalog.base(JOB, &one.checkpoint).await.unwrap().last(), Some(&one));
+    let repository = Repository::new(store_in(dir.path()));
+    let full = checkpoint(&repository, 1, &[], 400).await;
+    let one = checkpoint(&repository, 2, &[&full], 30).await;
+    assert_eq!(repository.base(JOB, &one.checkpoint).await.unwrap().last(), Some(&one));
     let marker = format!("{JOB}/{}/deleted", full.checkpoint);
-    catalog.store().create(&marker, 0, std::io::empty()).await.unwrap();
-    catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
-    catalog.verify(one.clone(), |_, _| {}).await.expect("no file was deleted");
-    let base = catalog.base(JOB, &one.checkpoint).await;
+    repository.store().create(&marker, 0, std::io::empty()).await.unwrap();
+    repository.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
+    repository.verify(one.clone(), |_, _| {}).await.expect("no file was deleted");
+    let base = repository.base(JOB, &one.checkpoint).await;
     assert!(
         matches!(base, Err(Error::Missing(_))),
         "a marked base accepts no new dependents: {base:?}"
     );
-    catalog.delete(JOB, &one.checkpoint).await.unwrap();
-    catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
-    assert!(catalog.names(JOB).await.unwrap().is_empty());
+    repository.delete(JOB, &one.checkpoint).await.unwrap();
+    repository.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
+    assert!(repository.names(JOB).await.unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn create_manifest_checks_markers_if_manifest_exists() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let full = checkpoint(&catalog, 1, &[], 400).await;
-    let one = checkpoint(&catalog, 2, &[&full], 30).await;
-    let existing = catalog.create_manifest(&one).await;
+    let repository = Repository::new(store_in(dir.path()));
+    let full = checkpoint(&repository, 1, &[], 400).await;
+    let one = checkpoint(&repository, 2, &[&full], 30).await;
+    let existing = repository.create_manifest(&one).await;
     assert!(matches!(existing, Err(Error::Exists(_))), "{existing:?}");
     // The base was marked before the manifest was written, and the writer crashed before checking.
     let marker = format!("{JOB}/{}/deleted", full.checkpoint);
-    catalog.store().create(&marker, 0, std::io::empty()).await.unwrap();
-    let again = catalog.create_manifest(&one).await;
+    repository.store().create(&marker, 0, std::io::empty()).await.unwrap();
+    let again = repository.create_manifest(&one).await;
     assert!(matches!(again, Err(Error::Missing(_))), "{again:?}");
-    catalog
+    repository
         .manifest(JOB, &one.checkpoint)
         .await
         .expect("another writer's manifest is left in place");
@@ -483,9 +484,9 @@ impl std::io::Read for Broken {
 #[tokio::test]
 async fn export_does_not_allocate_sizes_claimed_by_manifest() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let mut manifest = checkpoint(&catalog, 1, &[], 40).await;
-    let bytes = dense_file(&catalog, &[manifest.clone()].into()).await.unwrap();
+    let repository = Repository::new(store_in(dir.path()));
+    let mut manifest = checkpoint(&repository, 1, &[], 40).await;
+    let bytes = dense_file(&repository, &[manifest.clone()].into()).await.unwrap();
     let head = u64::from_le_bytes(bytes[..8].try_into().unwrap()) as usize;
     assert_eq!(bytes.len() - 8 - head, 3 * 7 * 4, "all blocks are exported");
     // Add 1,000 variables of the maximum size, as if they had been defined after the snapshots.
@@ -496,15 +497,15 @@ async fn export_does_not_allocate_sizes_claimed_by_manifest() {
         let spec = VariableSpec { name, shape: huge.clone(), ..manifest.variables[1].spec.clone() };
         manifest.variables.push(Variable { id: VariableId(id), spec, history: Default::default() });
     }
-    let rejected = dense_file(&catalog, &[manifest].into()).await;
+    let rejected = dense_file(&repository, &[manifest].into()).await;
     assert!(rejected.unwrap_err().to_string().contains("huge-4"));
 }
 
 #[tokio::test]
 async fn chain_yields_the_newest_version_of_each_row() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
-    let mut chain = vec![checkpoint(&catalog, 1, &[], 300).await];
+    let repository = Repository::new(store_in(dir.path()));
+    let mut chain = vec![checkpoint(&repository, 1, &[], 300).await];
     let mut expected = BTreeMap::new();
     for (version, rows) in [(1, 300), (2, 400), (3, 20)] {
         let mut manifest =
@@ -520,11 +521,12 @@ async fn chain_yields_the_newest_version_of_each_row() {
                 }
             }
             let file = write(shard, &pieces);
-            *entry = catalog.create_file(JOB, &manifest.checkpoint, shard, 1, file).await.unwrap();
+            *entry =
+                repository.create_file(JOB, &manifest.checkpoint, shard, 1, file).await.unwrap();
         }
         chain.push(manifest);
     }
-    let all = weights(&catalog, &chain).await.unwrap().into_iter();
+    let all = weights(&repository, &chain).await.unwrap().into_iter();
     let table = all.filter_map(|((variable, key), row)| (variable == 1).then_some((key, row)));
     assert!(expected.len() == 800 && table.eq(expected));
 }
@@ -532,36 +534,39 @@ async fn chain_yields_the_newest_version_of_each_row() {
 #[tokio::test]
 async fn checkpoint_that_may_be_aborted_does_not_count_as_retained() {
     let dir = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(dir.path()));
+    let repository = Repository::new(store_in(dir.path()));
     let mut names = Vec::new();
     for number in 1..=4 {
-        names.push(checkpoint(&catalog, number, &[], 4).await.checkpoint);
+        names.push(checkpoint(&repository, number, &[], 4).await.checkpoint);
     }
-    let plan = catalog.plan_retention(JOB, 2, &[], Some(&names[2])).await.unwrap();
+    let plan = repository.plan_retention(JOB, 2, &[], Some(&names[2])).await.unwrap();
     assert_eq!(plan.kept, names[1..]);
 }
 
 #[tokio::test]
 async fn reference_keeps_a_chain_until_it_is_released() {
     let directory = tempfile::tempdir().unwrap();
-    let catalog = Catalog::new(store_in(directory.path()));
-    let full = checkpoint(&catalog, 1, &[], 40).await;
-    let read = checkpoint(&catalog, 2, &[&full], 4).await;
-    let latest = checkpoint(&catalog, 3, &[], 40).await.checkpoint;
-    let reference = catalog.protect(&read).await.unwrap();
-    assert_eq!(catalog.prune(JOB, 1, &[]).await.unwrap().deleted, []);
-    assert!(matches!(catalog.delete(JOB, &read.checkpoint).await, Err(Error::Referenced { .. })));
+    let repository = Repository::new(store_in(directory.path()));
+    let full = checkpoint(&repository, 1, &[], 40).await;
+    let read = checkpoint(&repository, 2, &[&full], 4).await;
+    let latest = checkpoint(&repository, 3, &[], 40).await.checkpoint;
+    let reference = repository.protect(&read).await.unwrap();
+    assert_eq!(repository.prune(JOB, 1, &[]).await.unwrap().deleted, []);
+    assert!(matches!(
+        repository.delete(JOB, &read.checkpoint).await,
+        Err(Error::Referenced { .. })
+    ));
 
     // This deletion was decided before the reference existed.
-    catalog.delete_all(JOB, &[read.checkpoint.clone(), full.checkpoint]).await.unwrap();
-    catalog.sweep(JOB, &latest, &[]).await.unwrap();
-    catalog.verify(read.clone(), |_, _| {}).await.unwrap();
-    assert!(matches!(catalog.protect(&read).await, Err(Error::Missing(_))));
+    repository.delete_all(JOB, &[read.checkpoint.clone(), full.checkpoint]).await.unwrap();
+    repository.sweep(JOB, &latest, &[]).await.unwrap();
+    repository.verify(read.clone(), |_, _| {}).await.unwrap();
+    assert!(matches!(repository.protect(&read).await, Err(Error::Missing(_))));
 
     reference.release().await;
     let expired = format!("{JOB}/downpour-reference-{}.1", read.checkpoint);
-    catalog.store().create(&expired, 0, std::io::empty()).await.unwrap();
-    catalog.sweep(JOB, &latest, &[]).await.unwrap();
-    assert_eq!(catalog.names(JOB).await.unwrap(), [latest]);
-    assert!(!catalog.store().exists(&expired).await.unwrap());
+    repository.store().create(&expired, 0, std::io::empty()).await.unwrap();
+    repository.sweep(JOB, &latest, &[]).await.unwrap();
+    assert_eq!(repository.names(JOB).await.unwrap(), [latest]);
+    assert!(!repository.store().exists(&expired).await.unwrap());
 }

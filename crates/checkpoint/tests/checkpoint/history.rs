@@ -1,11 +1,11 @@
-//! Tests of claims, and of the current model that follows from them.
+//! Tests of ownership records, and of the current model that follows from them.
 
 use downpour_checkpoint::Error;
-use downpour_checkpoint::catalog::Catalog;
-use downpour_checkpoint::claim::{Claim, Takeover, Writer};
 use downpour_checkpoint::history::History;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
+use downpour_checkpoint::ownership::{Ownership, Takeover, Writer};
+use downpour_checkpoint::repository::Repository;
 use tempfile::TempDir;
 
 use crate::support::{JOB, checkpoint, store_in};
@@ -14,7 +14,7 @@ const WRITER: Writer = Writer { cluster: 1, job: 1 };
 
 struct Location {
     directory: TempDir,
-    catalog: Catalog,
+    repository: Repository,
 }
 
 fn name(number: u64) -> CheckpointName {
@@ -24,30 +24,31 @@ fn name(number: u64) -> CheckpointName {
 impl Location {
     fn new() -> Self {
         let directory = TempDir::new().unwrap();
-        Self { catalog: Catalog::new(store_in(directory.path())), directory }
+        Self { repository: Repository::new(store_in(directory.path())), directory }
     }
 
-    async fn claim(&self, life: &str, takeover: Takeover) -> Claim {
-        let previous = self.catalog.newest_claim(JOB).await.unwrap();
-        self.catalog.take_over(JOB, previous.as_ref(), (WRITER, life), &takeover).await.unwrap()
+    async fn ownership(&self, life: &str, takeover: Takeover) -> Ownership {
+        let previous = self.repository.newest_ownership(JOB).await.unwrap();
+        self.repository.take_over(JOB, previous.as_ref(), (WRITER, life), &takeover).await.unwrap()
     }
 
-    async fn save(&self, claim: &Claim, numbers: &[u64]) {
+    async fn save(&self, ownership: &Ownership, numbers: &[u64]) {
         for &number in numbers {
-            let saved = checkpoint(&self.catalog, number, &[], 1).await;
-            let saved = Manifest { life: claim.life.clone(), writer_epoch: claim.epoch, ..saved };
+            let saved = checkpoint(&self.repository, number, &[], 1).await;
+            let saved =
+                Manifest { life: ownership.life.clone(), writer_epoch: ownership.epoch, ..saved };
             self.overwrite(number, &saved.to_json());
         }
     }
 
     fn overwrite(&self, number: u64, manifest: &[u8]) {
-        let object = self.catalog.object(JOB, &name(number), MANIFEST).unwrap();
+        let object = self.repository.object(JOB, &name(number), MANIFEST).unwrap();
         std::fs::write(self.directory.path().join(object), manifest).unwrap();
     }
 
     async fn history(&self, known: Option<u64>) -> Vec<u64> {
-        let claim = self.catalog.newest_claim(JOB).await.unwrap();
-        let history = History::new(&self.catalog, JOB, claim).await.unwrap();
+        let ownership = self.repository.newest_ownership(JOB).await.unwrap();
+        let history = History::new(&self.repository, JOB, ownership).await.unwrap();
         let mut history = history.since(known.map(name));
         let mut numbers = Vec::new();
         while let Some((name, _)) = history.next().await.unwrap() {
@@ -60,24 +61,24 @@ impl Location {
 #[tokio::test]
 async fn only_one_of_two_writers_gets_an_epoch() {
     let location = Location::new();
-    let first = location.claim("a", Takeover::FreshStart).await;
-    let second = location.catalog.take_over(JOB, None, (WRITER, "b"), &Takeover::Save).await;
+    let first = location.ownership("a", Takeover::FreshStart).await;
+    let second = location.repository.take_over(JOB, None, (WRITER, "b"), &Takeover::Save).await;
     assert!(matches!(second, Err(Error::Exists(_))), "{second:?}");
-    assert_eq!(location.catalog.newest_claim(JOB).await.unwrap(), Some(first));
+    assert_eq!(location.repository.newest_ownership(JOB).await.unwrap(), Some(first));
 }
 
 #[tokio::test]
 async fn history_skips_abandoned_and_late_checkpoints() {
     let location = Location::new();
-    let old = location.claim("a", Takeover::FreshStart).await;
+    let old = location.ownership("a", Takeover::FreshStart).await;
     location.save(&old, &[1, 2, 3]).await;
-    let new = location.claim("a", Takeover::Restore(name(2))).await;
+    let new = location.ownership("a", Takeover::Restore(name(2))).await;
     assert_eq!(new.names_from_ms, 4);
     location.save(&old, &[9]).await;
     assert_eq!(location.history(None).await, [2, 1]);
     assert_eq!(location.history(Some(3)).await, [2, 1], "a follower goes back");
     assert!(location.history(Some(2)).await.is_empty());
-    let pruned = location.catalog.prune(JOB, 1, &[]).await.unwrap();
+    let pruned = location.repository.prune(JOB, 1, &[]).await.unwrap();
     assert!(pruned.kept.contains(&name(2)));
     location.save(&new, &[4]).await;
     assert_eq!(location.history(None).await, [4, 2]);
@@ -86,45 +87,45 @@ async fn history_skips_abandoned_and_late_checkpoints() {
 #[tokio::test]
 async fn earlier_life_is_kept_but_is_no_fallback() {
     let location = Location::new();
-    let old = location.claim("a", Takeover::FreshStart).await;
+    let old = location.ownership("a", Takeover::FreshStart).await;
     location.save(&old, &[1, 2]).await;
-    let new = location.claim("b", Takeover::FreshStart).await;
+    let new = location.ownership("b", Takeover::FreshStart).await;
     assert_eq!(location.history(None).await, [2, 1], "a warm start may still read them");
     location.save(&new, &[3, 4]).await;
-    let plan = location.catalog.plan_retention(JOB, 1, &[], Some(&name(4))).await.unwrap();
+    let plan = location.repository.plan_retention(JOB, 1, &[], Some(&name(4))).await.unwrap();
     assert_eq!(plan.kept, [1, 2, 4].map(name));
     location.overwrite(3, b"{}");
     location.overwrite(4, b"{}");
-    let error = location.catalog.latest(JOB).await.unwrap_err();
+    let error = location.repository.latest(JOB).await.unwrap_err();
     assert!(error.to_string().contains("all are damaged"), "{error}");
 }
 
 #[tokio::test]
 async fn retention_counts_only_whole_models_of_the_history() {
     let location = Location::new();
-    let old = location.claim("a", Takeover::Save).await;
+    let old = location.ownership("a", Takeover::Save).await;
     location.save(&old, &[1, 2, 3]).await;
-    let new = location.claim("a", Takeover::Restore(name(2))).await;
+    let new = location.ownership("a", Takeover::Restore(name(2))).await;
     location.save(&new, &[4, 5]).await;
-    let mut unfinished = location.catalog.manifest(JOB, &name(5)).await.unwrap();
+    let mut unfinished = location.repository.manifest(JOB, &name(5)).await.unwrap();
     unfinished.labels.insert("imports".into(), r#"{"t":null}"#.into());
     location.overwrite(5, &unfinished.to_json());
-    let plan = location.catalog.plan_retention(JOB, 2, &[], Some(&name(5))).await.unwrap();
+    let plan = location.repository.plan_retention(JOB, 2, &[], Some(&name(5))).await.unwrap();
     assert_eq!(plan.kept, [2, 4, 5].map(name));
 }
 
 #[tokio::test]
 async fn resume_ignores_checkpoints_only_after_a_fresh_start() {
     let location = Location::new();
-    let resume = async || location.catalog.resume_point(JOB).await;
-    let old = location.claim("a", Takeover::Save).await;
+    let resume = async || location.repository.resume_point(JOB).await;
+    let old = location.ownership("a", Takeover::Save).await;
     assert!(matches!(resume().await, Err(Error::Missing(_))));
     location.save(&old, &[1, 2]).await;
-    location.claim("b", Takeover::Save).await;
+    location.ownership("b", Takeover::Save).await;
     assert_eq!(resume().await.unwrap(), name(2));
-    location.claim("a", Takeover::Restore(name(1))).await;
-    location.catalog.delete(JOB, &name(1)).await.unwrap();
+    location.ownership("a", Takeover::Restore(name(1))).await;
+    location.repository.delete(JOB, &name(1)).await.unwrap();
     assert!(resume().await.unwrap_err().to_string().contains("choose one"));
-    location.claim("c", Takeover::FreshStart).await;
+    location.ownership("c", Takeover::FreshStart).await;
     assert!(matches!(resume().await, Err(Error::Missing(_))));
 }

@@ -14,8 +14,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Extra time for a coordinator to read manifests and check files. A long chain in a bucket takes
 /// several hundred requests.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Extra time for a coordinator to claim the location of a schedule.
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(3);
+/// Extra time for a coordinator to acquire the location of a schedule.
+const OWNERSHIP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The progress of a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -175,7 +175,7 @@ impl Coordinators {
     ) -> Result<(), Error> {
         let job = job.0;
         let schedule = schedule.into();
-        self.with_extra_timeout(CLAIM_TIMEOUT)
+        self.with_extra_timeout(OWNERSHIP_TIMEOUT)
             .call("schedule checkpoints", |mut member| {
                 let request = v1::ScheduleCheckpointsRequest { job, schedule: schedule.clone() };
                 async move { member.schedule_checkpoints(request).await }

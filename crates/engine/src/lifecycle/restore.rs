@@ -1,7 +1,7 @@
 //! Tells the states of a job's model apart, and returns a running job to a checkpoint.
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::routing::shard_of;
@@ -130,12 +130,12 @@ async fn verify(checkpoint: &CheckpointId) -> Result<()> {
         .map_err(|error| Error::usage(error.to_string()))?;
     // The cluster may have access that this process lacks. If not, it reports the cause.
     let Ok(store) = Store::connect(&checkpoint.uri, Access::Read).await else { return Ok(()) };
-    let catalog = Catalog::new(store);
-    let Ok(mut manifest) = catalog.manifest(&checkpoint.job, &name).await else { return Ok(()) };
+    let repository = Repository::new(store);
+    let Ok(mut manifest) = repository.manifest(&checkpoint.job, &name).await else { return Ok(()) };
     require_finished(&format!("checkpoint {name}"), &manifest.claims)?;
     // A damaged attachment costs only its label, as in any other restore.
-    manifest.labels = catalog.restorable_labels(&manifest).await?;
-    Ok(catalog.verify(manifest, |_, _| ()).await?)
+    manifest.labels = repository.restorable_labels(&manifest).await?;
+    Ok(repository.verify(manifest, |_, _| ()).await?)
 }
 
 fn key_of_each_shard(salt: u64, shards: u32) -> Vec<u64> {

@@ -7,12 +7,12 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::chain::{ChainReader, Rows};
 use downpour_checkpoint::head::ShardHeader;
 use downpour_checkpoint::layout::Scope;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::reference::Reference;
+use downpour_checkpoint::repository::Repository;
 use downpour_client::{Page, Session};
 use downpour_core::id::ShardId;
 use downpour_core::model::init::Init;
@@ -134,7 +134,7 @@ pub struct SavedModel {
 enum Storage {
     Job(Session),
     /// The checkpoint is the last of the chain.
-    Checkpoint(Catalog, Arc<[Manifest]>),
+    Checkpoint(Repository, Arc<[Manifest]>),
     Export(Box<Export>),
 }
 
@@ -173,10 +173,12 @@ impl SavedModel {
 
     /// Keeps retention from deleting a checkpoint while this value lives.
     pub(super) fn protect(&self) -> Result<()> {
-        if let Storage::Checkpoint(catalog, chain) = &self.storage
+        if let Storage::Checkpoint(repository, chain) = &self.storage
             && let (Some(manifest), None) = (chain.last(), self.reference.get())
         {
-            _ = self.reference.set(self.cluster.block_on_interruptible(catalog.protect(manifest))?);
+            _ = self
+                .reference
+                .set(self.cluster.block_on_interruptible(repository.protect(manifest))?);
         }
         Ok(())
     }
@@ -196,11 +198,12 @@ impl SavedModel {
     pub(super) fn pinned(&self) -> Option<PinnedSource> {
         let (location, checkpoint, parts) = match &self.storage {
             Storage::Job(_) => return None,
-            Storage::Checkpoint(catalog, chain) => {
+            Storage::Checkpoint(repository, chain) => {
                 let Manifest { job, checkpoint, .. } = chain.last()?;
-                let directory = catalog.object(&job.name, checkpoint, "").ok()?;
-                let location = catalog.store().full_name(directory.trim_end_matches('/'));
-                let parts = (catalog.chain_bytes(chain).ok()? / PART_BYTES).min(job.shards.into());
+                let directory = repository.object(&job.name, checkpoint, "").ok()?;
+                let location = repository.store().full_name(directory.trim_end_matches('/'));
+                let parts =
+                    (repository.chain_bytes(chain).ok()? / PART_BYTES).min(job.shards.into());
                 (location, checkpoint.to_string(), parts)
             }
             Storage::Export(export) => {
@@ -216,17 +219,17 @@ impl SavedModel {
     }
 
     /// Returns the checkpoint, if the model is one.
-    pub(super) fn checkpoint(&self) -> Option<(&Catalog, &Manifest)> {
-        let Storage::Checkpoint(catalog, chain) = &self.storage else { return None };
-        Some((catalog, chain.last()?))
+    pub(super) fn checkpoint(&self) -> Option<(&Repository, &Manifest)> {
+        let Storage::Checkpoint(repository, chain) = &self.storage else { return None };
+        Some((repository, chain.last()?))
     }
 
     /// Returns the marks of each shard of a checkpoint. Other models have none.
     pub(super) fn marks(&self) -> Result<Vec<Marks>> {
-        let Storage::Checkpoint(catalog, chain) = &self.storage else { return Ok(Vec::new()) };
+        let Storage::Checkpoint(repository, chain) = &self.storage else { return Ok(Vec::new()) };
         self.protect()?;
         let read = |shard| {
-            let mut reader = ChainReader::new(catalog, chain, ShardId(shard), Scope::Weights)?;
+            let mut reader = ChainReader::new(repository, chain, ShardId(shard), Scope::Weights)?;
             self.cluster.block_on_interruptible(reader.open_next())?;
             let stored = reader.file().into_iter().flat_map(|file| &file.header().metadata.marks);
             let runs: std::result::Result<_, _> = stored.cloned().map(RunMarks::try_from).collect();
@@ -303,7 +306,7 @@ impl SavedModel {
                 return share(export.parts())
                     .try_for_each(|file| read_export(export, file, wanted, &mut each));
             }
-            Storage::Checkpoint(catalog, chain) => {
+            Storage::Checkpoint(repository, chain) => {
                 let Some(manifest) = chain.last() else { return Ok(()) };
                 self.protect()?;
                 let shards = manifest.job.shards as usize;
@@ -313,7 +316,7 @@ impl SavedModel {
                 } else {
                     (share(shards), Scope::All)
                 };
-                self.read_checkpoint(catalog, chain, files, wanted, &mut add)?;
+                self.read_checkpoint(repository, chain, files, wanted, &mut add)?;
                 manifest.variables.clone()
             }
             Storage::Job(session) => {
@@ -346,14 +349,14 @@ impl SavedModel {
 
     fn read_checkpoint(
         &self,
-        catalog: &Catalog,
+        repository: &Repository,
         chain: &Arc<[Manifest]>,
         (shards, scope): (Range<usize>, Scope),
         wanted: impl Fn(&str) -> bool,
         mut add: impl FnMut(&VariableSpec, Piece) -> Result<()>,
     ) -> Result<()> {
         for shard in shards {
-            let mut reader = ChainReader::new(catalog, chain, ShardId(shard as u32), scope)?;
+            let mut reader = ChainReader::new(repository, chain, ShardId(shard as u32), scope)?;
             while self.cluster.block_on_interruptible(reader.open_next())? {
                 while let Some(rows) = reader.next_rows()? {
                     let piece = reader.file().and_then(|file| piece(file.header(), &rows, &wanted));

@@ -2,7 +2,7 @@
 //! wrote it.
 
 use downpour_checkpoint::Error as StoreError;
-use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::Error as ClientError;
 use downpour_core::cluster::checkpoint::JobRequests;
@@ -114,7 +114,7 @@ pub(super) async fn find(
                 Setting::Job
             )));
         };
-        let latest = Catalog::new(Store::open(&one.uri, Access::Read)?).latest(&one.job).await?;
+        let latest = Repository::new(Store::open(&one.uri, Access::Read)?).latest(&one.job).await?;
         let none = || Error::usage(format!("job {:?} has no best checkpoint in {uri}", one.job));
         one.checkpoint = latest.manifest.best().ok_or_else(none)?.to_string();
     }
@@ -161,10 +161,10 @@ async fn jobs_with(
     job: &str,
     checkpoint: &str,
 ) -> std::result::Result<Vec<String>, StoreError> {
-    let catalog = Catalog::new(Store::open(uri, Access::Read)?);
+    let repository = Repository::new(Store::open(uri, Access::Read)?);
     let mut found = Vec::new();
-    for job in if job.is_empty() { catalog.jobs().await? } else { vec![job.to_owned()] } {
-        let names = catalog.names(&job).await.unwrap_or_default();
+    for job in if job.is_empty() { repository.jobs().await? } else { vec![job.to_owned()] } {
+        let names = repository.names(&job).await.unwrap_or_default();
         if names.iter().any(|name| checkpoint.is_empty() || name.to_string() == checkpoint) {
             found.push(job);
         }

@@ -10,8 +10,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::id::JobId;
@@ -304,9 +304,9 @@ fn barrier_checkpoint_contains_exactly_the_done_tasks() {
 }
 
 fn manifest(dir: &Path) -> Manifest {
-    let catalog =
-        Catalog::new(Store::open(&format!("file://{}", dir.display()), Access::Read).unwrap());
-    wait(catalog.latest(JOB)).unwrap().manifest
+    let repository =
+        Repository::new(Store::open(&format!("file://{}", dir.display()), Access::Read).unwrap());
+    wait(repository.latest(JOB)).unwrap().manifest
 }
 
 #[test]

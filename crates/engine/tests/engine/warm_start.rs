@@ -6,7 +6,7 @@ mod bucket;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use downpour_checkpoint::catalog::Catalog;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_engine::options::JobOptions;
 use downpour_engine::{
@@ -116,10 +116,10 @@ fn export_job(job: &Job) -> downpour_predict::Result<()> {
     let uri = format!("file://{}", checkpoints.path().display());
     job.checkpointer().save_to(&uri).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let catalog = Catalog::new(Store::open(&uri, Access::Read)?);
-        let manifest = catalog.latest(&job.connection().job_name()).await?.manifest;
+        let repository = Repository::new(Store::open(&uri, Access::Read)?);
+        let manifest = repository.latest(&job.connection().job_name()).await?.manifest;
         let options = Options { weights_only: true, ..Options::default() };
-        downpour_predict::export::write(&catalog, manifest, export.path(), options).await?;
+        downpour_predict::export::write(&repository, manifest, export.path(), options).await?;
         Ok(())
     })
 }

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::Repository;
 use downpour_mlflow::{Origin, Registered, Registry};
 use serde::Serialize;
 
@@ -68,13 +68,13 @@ impl Exporter {
     /// # Errors
     /// Fails as [`write`](super::write) and [`Destination::publish`] do, or if MLflow refuses the
     /// model.
-    pub async fn run(&self, catalog: &Catalog, manifest: Manifest) -> Result<Exported> {
+    pub async fn run(&self, repository: &Repository, manifest: Manifest) -> Result<Exported> {
         let job = manifest.job.name.clone();
         let checkpoint = manifest.checkpoint.to_string();
         let stop = self.options.stop.clone();
-        let reference = stop.run_until_cancelled(Box::pin(catalog.protect(&manifest))).await;
+        let reference = stop.run_until_cancelled(Box::pin(repository.protect(&manifest))).await;
         let reference = reference.ok_or(Error::Interrupted)??;
-        let staged = stop.run_until_cancelled(Box::pin(self.stage(catalog, manifest))).await;
+        let staged = stop.run_until_cancelled(Box::pin(self.stage(repository, manifest))).await;
         reference.release().await;
         let (origin, summary) = staged.ok_or(Error::Interrupted)??;
         let interrupted = stop.clone();
@@ -91,7 +91,7 @@ impl Exporter {
 
     async fn stage(
         &self,
-        catalog: &Catalog,
+        repository: &Repository,
         manifest: Manifest,
     ) -> Result<(Option<Origin>, Summary)> {
         // A registry that cannot take the files should fail before the slow part.
@@ -105,7 +105,7 @@ impl Exporter {
         let staging = self.destination.staging();
         // A registry gets its files from the staging directory.
         let shared = Some(&self.destination).filter(|_| self.registry.is_none());
-        Ok((origin, write_to(catalog, manifest, &staging, shared, self.options.clone()).await?))
+        Ok((origin, write_to(repository, manifest, &staging, shared, self.options.clone()).await?))
     }
 
     async fn register(

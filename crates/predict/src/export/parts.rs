@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::chain::{ChainReader, Rows};
 use downpour_checkpoint::layout::Scope;
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::Repository;
 use downpour_core::hash::{fnv1a, mix64};
 use downpour_core::id::ShardId;
 use downpour_core::routing::shard_of;
@@ -135,7 +135,7 @@ pub(super) struct Converter {
     pub(super) plan: Plan,
     /// A hash of the plan.
     pub(super) id: String,
-    catalog: Catalog,
+    repository: Repository,
     chain: Arc<[Manifest]>,
     bytes: u64,
     row_type: RowType,
@@ -147,7 +147,7 @@ pub(super) struct Converter {
 impl Converter {
     pub(super) fn new(
         plan: Plan,
-        (catalog, chain): (Catalog, Arc<[Manifest]>),
+        (repository, chain): (Repository, Arc<[Manifest]>),
         counts: Counts,
         options: Options,
     ) -> Result<Arc<Self>> {
@@ -160,9 +160,9 @@ impl Converter {
                 .iter()
                 .map(|table| table.sampled.iter().copied().collect())
                 .collect(),
-            bytes: catalog.chain_bytes(&chain)?,
+            bytes: repository.chain_bytes(&chain)?,
             plan,
-            catalog,
+            repository,
             chain,
             counts,
             options,
@@ -198,7 +198,7 @@ impl Converter {
         let start = u64::from(number) * shards;
         for shard in start / parts..(start + shards).div_ceil(parts) {
             let shard = ShardId(shard as u32);
-            let reader = ChainReader::new(&self.catalog, &self.chain, shard, Scope::Weights)?;
+            let reader = ChainReader::new(&self.repository, &self.chain, shard, Scope::Weights)?;
             part = reader.fold(part, Part::add).await?;
         }
         blocking(move || Ok(part.finish())).await

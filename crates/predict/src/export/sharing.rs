@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use downpour_checkpoint::Error as StoreError;
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_model::export::FEATURES_FILE;
 use futures::future::try_join_all;
@@ -228,10 +228,11 @@ pub async fn assist(path: &str, timeout: Duration, options: Options) -> Result<u
 async fn follow_plan(store: &Store, name: &str, options: &Options) -> Result<usize> {
     let plan = Plan::decode(store.read(name, u64::MAX).await?);
     let plan = plan.map_err(|error| Error::model(store.full_name(name), error))?;
-    let catalog = Catalog::new(Store::open(&plan.location, Access::Read)?);
+    let repository = Repository::new(Store::open(&plan.location, Access::Read)?);
     let checkpoint = CheckpointName::new(&plan.checkpoint);
     let checkpoint = checkpoint.map_err(|error| Error::model(name, error.problem))?;
-    let chain = catalog.chain(catalog.manifest(&plan.job, &checkpoint).await?).await?;
-    let converter = Converter::new(plan, (catalog, chain.into()), Counts::new(), options.clone())?;
+    let chain = repository.chain(repository.manifest(&plan.job, &checkpoint).await?).await?;
+    let converter =
+        Converter::new(plan, (repository, chain.into()), Counts::new(), options.clone())?;
     Ok(Shared { store: store.clone(), converter }.write_free_parts().await?.len())
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::{Latest, Repository};
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::Coordinators;
 use downpour_core::id::JobId;
@@ -81,7 +81,7 @@ struct CheckpointSelector {
 }
 
 impl CheckpointSelector {
-    async fn find(&self) -> anyhow::Result<(Catalog, Latest)> {
+    async fn find(&self) -> anyhow::Result<(Repository, Latest)> {
         find(&self.from, &self.job, self.checkpoint.as_deref()).await
     }
 }
@@ -92,17 +92,17 @@ pub(super) async fn find(
     location: &Location,
     job: &str,
     name: Option<&str>,
-) -> anyhow::Result<(Catalog, Latest)> {
-    let catalog = open(location).await?;
+) -> anyhow::Result<(Repository, Latest)> {
+    let repository = open(location).await?;
     let named = |manifest| Latest { manifest, damaged: Vec::new() };
     let found = match name {
-        Some("best") => match catalog.latest(job).await.map(|latest| latest.manifest.best()) {
-            Ok(Some(best)) => catalog.manifest(job, &best).await.map(named),
+        Some("best") => match repository.latest(job).await.map(|latest| latest.manifest.best()) {
+            Ok(Some(best)) => repository.manifest(job, &best).await.map(named),
             Ok(None) => bail!("job {job:?} has no best checkpoint; validate it with `keep_best`"),
             Err(error) => Err(error),
         },
-        Some(name) => catalog.manifest(job, &parse_name(name)?).await.map(named),
-        None => catalog.latest(job).await,
+        Some(name) => repository.manifest(job, &parse_name(name)?).await.map(named),
+        None => repository.latest(job).await,
     };
     let found = found.map_err(|error| match error {
         downpour_checkpoint::Error::Store { .. } => error.into(),
@@ -113,7 +113,7 @@ pub(super) async fn find(
     for (name, problem) in &found.damaged {
         print_status!("skipping damaged checkpoint {name}: {problem}");
     }
-    Ok((catalog, found))
+    Ok((repository, found))
 }
 
 /// Like [`find`], but defaults to the latest checkpoint that no quality limit withholds.
@@ -121,14 +121,14 @@ pub(super) async fn find_approved(
     location: &Location,
     job: &str,
     name: Option<&str>,
-) -> anyhow::Result<(Catalog, Manifest)> {
-    let (catalog, Latest { mut manifest, .. }) = find(location, job, name).await?;
+) -> anyhow::Result<(Repository, Manifest)> {
+    let (repository, Latest { mut manifest, .. }) = find(location, job, name).await?;
     if name.is_none() && manifest.stream().is_some_and(StreamState::is_withheld) {
-        manifest = catalog.approved(job).await?.manifest;
+        manifest = repository.approved(job).await?.manifest;
         let name = &manifest.checkpoint;
         print_status!("using checkpoint {name}, because the quality limit withholds later ones");
     }
-    Ok((catalog, manifest))
+    Ok((repository, manifest))
 }
 
 /// Saves an operator's change in the job's location, and returns the checkpoint's name.
@@ -149,8 +149,8 @@ pub(super) async fn save_change(
     Ok(Some(ended.checkpoint))
 }
 
-async fn open(location: &Location) -> anyhow::Result<Catalog> {
-    Ok(Catalog::new(Store::connect(location.uri(), Access::Read).await?))
+async fn open(location: &Location) -> anyhow::Result<Repository> {
+    Ok(Repository::new(Store::connect(location.uri(), Access::Read).await?))
 }
 
 fn parse_name(name: &str) -> anyhow::Result<CheckpointName> {

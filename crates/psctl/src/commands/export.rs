@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Location;
 use downpour_core::id::JobId;
 use downpour_mlflow::Registry;
@@ -117,11 +117,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         };
     }
     let stop = options.stop.clone();
-    let (exporter, catalog, manifest) = tokio::select! {
+    let (exporter, repository, manifest) = tokio::select! {
         prepared = Box::pin(prepare(&args, options, &bar)) => prepared?,
         what = signals.recv() => bail!("the export was {what}"),
     };
-    let mut exporting = Box::pin(exporter.run(&catalog, manifest));
+    let mut exporting = Box::pin(exporter.run(&repository, manifest));
     let exported = loop {
         let what = tokio::select! {
             exported = &mut exporting => break exported?,
@@ -148,7 +148,7 @@ async fn prepare(
     args: &Args,
     options: Options,
     bar: &Progress,
-) -> anyhow::Result<(Exporter, Catalog, Manifest)> {
+) -> anyhow::Result<(Exporter, Repository, Manifest)> {
     let registry = args.register.as_ref().map(|name| Registry::new(name, args.alias.clone()));
     let registry =
         registry.transpose().map_err(|error| Exit::Usage(format!("--register: {error}")))?;
@@ -164,8 +164,8 @@ async fn prepare(
         Some(from) if !args.take => (from.clone(), args.checkpoint.clone()),
         _ => take(args, bar).await?,
     };
-    let (catalog, manifest) = find_approved(&from, &args.job, checkpoint.as_deref()).await?;
-    Ok((exporter, catalog, manifest))
+    let (repository, manifest) = find_approved(&from, &args.job, checkpoint.as_deref()).await?;
+    Ok((exporter, repository, manifest))
 }
 
 fn properties(exported: &Exported) -> Vec<(&str, String)> {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail, ensure};
 use downpour_checkpoint::Error as StoreError;
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::channel::{self, Channel, Choice, LIVE};
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Location;
 use downpour_model::claims::require_finished;
 use downpour_model::labels::DESCRIPTION;
@@ -115,7 +115,7 @@ impl Row for Status {
 
 /// The channels of a job.
 struct Channels {
-    catalog: Catalog,
+    repository: Repository,
     job: String,
     current_life: String,
     /// It always has `live`, with revision 0 if that is not set.
@@ -142,17 +142,17 @@ impl Command {
 
     /// Returns the checkpoint that the channel serves after this command.
     async fn choose(&self, channels: &Channels, target: &Target) -> anyhow::Result<Manifest> {
-        let Channels { catalog, job, current_life, .. } = channels;
+        let Channels { repository, job, current_life, .. } = channels;
         let choice = channels.choice(&target.channel);
         let served = async || {
-            catalog.served(job, choice).await?.context("the channel serves no checkpoint yet")
+            repository.served(job, choice).await?.context("the channel serves no checkpoint yet")
         };
         match self {
             Self::Status(_) | Self::Pin { checkpoint: None, .. } => served().await,
             Self::Pin { checkpoint: Some(name), .. } => {
                 Ok(find(&target.place.location, job, Some(name)).await?.1.manifest)
             }
-            Self::Promote(_) => catalog.servable(job, current_life, |_| true).await?.context(
+            Self::Promote(_) => repository.servable(job, current_life, |_| true).await?.context(
                 "no checkpoint of the job's current model has passed its quality limit; wait for \
                  that, or run `psctl checkpoint accept`",
             ),
@@ -167,7 +167,7 @@ impl Command {
                     Some(before) => manifest.created_ms < *before,
                     None => end.as_ref().is_none_or(|end| manifest.checkpoint < *end),
                 };
-                catalog.servable(job, life, is_earlier).await?.context(
+                repository.servable(job, life, is_earlier).await?.context(
                     "the model has no such earlier checkpoint; choose one of `psctl checkpoint \
                      list`, and pin it",
                 )
@@ -178,12 +178,12 @@ impl Command {
 
 impl Channels {
     async fn read(Place { location, job }: &Place) -> anyhow::Result<Self> {
-        let (catalog, latest) = Box::pin(find(location, job, None)).await?;
+        let (repository, latest) = Box::pin(find(location, job, None)).await?;
         let current_life = latest.manifest.life;
-        let mut all = catalog.channels(job).await?;
+        let mut all = repository.channels(job).await?;
         if !all.contains_key(LIVE) {
-            let life = match catalog.newest_claim(job).await? {
-                Some(newest) => catalog.default_life(job, &newest).await?,
+            let life = match repository.newest_ownership(job).await? {
+                Some(newest) => repository.default_life(job, &newest).await?,
                 None => current_life.clone(),
             };
             all.insert(
@@ -191,7 +191,7 @@ impl Channels {
                 Channel { revision: 0, choice: Choice { life, ..Choice::default() } },
             );
         }
-        Ok(Self { catalog, job: job.clone(), current_life, all })
+        Ok(Self { repository, job: job.clone(), current_life, all })
     }
 
     fn choice(&self, name: &str) -> &Choice {
@@ -211,7 +211,7 @@ impl Channels {
     async fn list(&self) -> anyhow::Result<Vec<Status>> {
         let mut rows = Vec::new();
         for (name, Channel { choice, .. }) in &self.all {
-            rows.push(self.status(name, choice, self.catalog.served(&self.job, choice).await?));
+            rows.push(self.status(name, choice, self.repository.served(&self.job, choice).await?));
         }
         Ok(rows)
     }
@@ -240,8 +240,8 @@ impl Channels {
         let revision = self.all.get(name).map_or(0, |channel| channel.revision) + 1;
         let channel = Channel { revision, choice };
         if !target.confirm.dry_run {
-            let reference = self.catalog.protect(&manifest).await?;
-            let stored = self.catalog.set_channel(&self.job, name, &channel).await;
+            let reference = self.repository.protect(&manifest).await?;
+            let stored = self.repository.set_channel(&self.job, name, &channel).await;
             reference.release().await;
             if let Err(StoreError::Exists(_)) = stored {
                 bail!("channel {name} was changed in the meantime; see `psctl model status`");
@@ -253,16 +253,16 @@ impl Channels {
 
     /// Fails if servers could not load `manifest`, and says how its inputs differ from `before`.
     async fn check(&self, manifest: &Manifest, before: &Choice) -> anyhow::Result<()> {
-        let Self { catalog, job, .. } = self;
+        let Self { repository, job, .. } = self;
         let object = format!("checkpoint {}", manifest.checkpoint);
         require_finished(&object, &manifest.claims)?;
-        catalog.check_files(manifest).await?;
+        repository.check_files(manifest).await?;
         // A damaged version must not keep an operator from leaving it.
-        let Ok(Some(served)) = catalog.served(job, before).await else { return Ok(()) };
+        let Ok(Some(served)) = repository.served(job, before).await else { return Ok(()) };
         // Servers may have the network from an export.
-        let needs_network = matches!(stored_graph(catalog, &served).await, Ok(Some(_)));
+        let needs_network = matches!(stored_graph(repository, &served).await, Ok(Some(_)));
         ensure!(
-            !needs_network || stored_graph(catalog, manifest).await?.is_some(),
+            !needs_network || stored_graph(repository, manifest).await?.is_some(),
             "{object} has no network; call job.export, or job.fit on a stream, and wait for the \
              next checkpoint"
         );

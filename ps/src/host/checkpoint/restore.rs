@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use downpour_checkpoint::catalog::chain_files;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
+use downpour_checkpoint::repository::chain_files;
 use downpour_checkpoint::store::Access;
 use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
 use downpour_core::cluster::checkpoint::RestoreSpec;
@@ -131,11 +131,11 @@ async fn load(
 ) -> anyhow::Result<ShardState> {
     let name = CheckpointName::new(restore_spec.checkpoint.as_str())?;
     let finding = async {
-        let catalog = super::catalog(&restore_spec.uri, Access::Read).await?;
-        let chain = catalog.chain(catalog.manifest(&restore_spec.job, &name).await?).await?;
-        anyhow::Ok((catalog, chain))
+        let repository = super::repository(&restore_spec.uri, Access::Read).await?;
+        let chain = repository.chain(repository.manifest(&restore_spec.job, &name).await?).await?;
+        anyhow::Ok((repository, chain))
     };
-    let (catalog, chain) = release_if_stalled(permit, STALL_TIMEOUT, finding).await?;
+    let (repository, chain) = release_if_stalled(permit, STALL_TIMEOUT, finding).await?;
     let newest @ Manifest { job, .. } = chain.last().context("the checkpoint chain is empty")?;
     ensure!(
         job.shards == view.spec.shards && job.seed == view.spec.seed,
@@ -145,7 +145,7 @@ async fn load(
     let mut loader = Loader::new(identity);
     for (manifest, file) in chain_files(&chain, shard)? {
         let loading = async {
-            let reader = catalog.open_file(manifest, shard).await?;
+            let reader = repository.open_file(manifest, shard).await?;
             let server = Arc::clone(server);
             let filling = move || fill(loader, reader, &server.process.memory);
             let loaded = threads::blocking(filling).await;
@@ -162,7 +162,7 @@ async fn load(
         let mut names = newest.attachments();
         names.retain(|&name| view.requests.attachments.is_stored(name));
         for name in names {
-            let reading = catalog.attachment(&job.name, name);
+            let reading = repository.attachment(&job.name, name);
             let content = release_if_stalled(permit, STALL_TIMEOUT, reading).await?;
             for index in 0..name.chunks() {
                 state.attachments.append(AttachmentChunk::of(name, &content, index));
@@ -282,9 +282,10 @@ mod tests {
     #[tokio::test]
     async fn bad_checksum_is_corruption_but_missing_directory_is_not() {
         let lookup = async {
-            let catalog = super::super::catalog("file:///not/mounted/here", Access::Read).await?;
+            let repository =
+                super::super::repository("file:///not/mounted/here", Access::Read).await?;
             let name = CheckpointName::new("step-1")?;
-            anyhow::Ok(catalog.manifest("clicks", &name).await?)
+            anyhow::Ok(repository.manifest("clicks", &name).await?)
         };
         let unmounted = lookup.await.unwrap_err().context("load a file");
         assert!(!is_damaged(&unmounted), "{unmounted:#}");

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use downpour_checkpoint::Error;
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::ShardEntry;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Extent};
 use downpour_checkpoint::write::ShardWriter;
 use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
@@ -130,8 +130,8 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
         };
         // Probe the store before any snapshot is taken. A store that has never worked for this
         // server is probably misconfigured, whatever the error is.
-        let catalog = match super::catalog(&uri, Access::Write).await {
-            Ok(catalog) => catalog,
+        let repository = match super::repository(&uri, Access::Write).await {
+            Ok(repository) => repository,
             Err(error) => {
                 failed(&server, part(first), &error.into(), Severity::Permanent);
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -149,7 +149,7 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
             let hosted = hosted;
             let part = part(&hosted);
             let span = server.span(WorkKind::Checkpoint, hosted.key, "save shard");
-            let saved = save(&server, &hosted, &view, (spec, &catalog), part.1, &span).await;
+            let saved = save(&server, &hosted, &view, (spec, &repository), part.1, &span).await;
             (span.check(saved), part)
         });
         let mut saves = pin!(stream::iter(saves).buffer_unordered(concurrency));
@@ -194,15 +194,15 @@ async fn save(
     server: &Arc<ServerState>,
     hosted: &Arc<Hosted>,
     view: &JobView,
-    (spec, catalog): (&CheckpointSpec, &Catalog),
+    (spec, repository): (&CheckpointSpec, &Repository),
     epoch: PrimaryEpoch,
     span: &Span,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     let shard = hosted.key.shard;
-    let entry = store(server, hosted, view, (spec, catalog), epoch, span).await?;
+    let entry = store(server, hosted, view, (spec, repository), epoch, span).await?;
     if shard == ATTACHMENT_SHARD {
-        save_attachments(hosted, view, (spec, catalog)).await?;
+        save_attachments(hosted, view, (spec, repository)).await?;
     }
     committed(hosted, epoch, entry.lsn).await?;
     let ShardEntry { lsn, newer_than, attempt, bytes, crc32, rows, blocks } = entry;
@@ -230,19 +230,19 @@ async fn save(
 async fn save_attachments(
     hosted: &Hosted,
     view: &JobView,
-    (spec, catalog): (&CheckpointSpec, &Catalog),
+    (spec, repository): (&CheckpointSpec, &Repository),
 ) -> anyhow::Result<()> {
     let job = &view.spec.name;
     let is_incremental = !spec.newer_than.is_empty();
     for &name in &view.requests.attachments.saving {
-        if is_incremental && catalog.check_attachment(job, name).await.is_ok() {
+        if is_incremental && repository.check_attachment(job, name).await.is_ok() {
             continue;
         }
         let chunks = hosted.shard.lock().state().attachments.get(name).to_vec();
         if chunks.len() as u64 != name.chunks() {
             bail!("this server does not have attachment {name}");
         }
-        catalog.save_attachment(job, name, &chunks).await?;
+        repository.save_attachment(job, name, &chunks).await?;
     }
     Ok(())
 }
@@ -267,7 +267,7 @@ async fn store(
     server: &Arc<ServerState>,
     hosted: &Arc<Hosted>,
     view: &JobView,
-    (spec, catalog): (&CheckpointSpec, &Catalog),
+    (spec, repository): (&CheckpointSpec, &Repository),
     epoch: PrimaryEpoch,
     span: &Span,
 ) -> anyhow::Result<ShardEntry> {
@@ -289,7 +289,8 @@ async fn store(
     // An interrupted attempt may have left its name taken, so each attempt uses a new one.
     let count = hosted.saves.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
     let attempt = attempt(epoch, lsn, count);
-    let write = |guard, file| write_file(server, hosted, view, (spec, catalog), guard, file, span);
+    let write =
+        |guard, file| write_file(server, hosted, view, (spec, repository), guard, file, span);
     if let Some(changes) = changes {
         // After more changes than this, a follower may as well read the full file.
         let file = (ShardEntry::changes_attempt(attempt), full_bytes / 2);
@@ -307,7 +308,7 @@ async fn write_file(
     server: &Arc<ServerState>,
     hosted: &Arc<Hosted>,
     view: &JobView,
-    (spec, catalog): (&CheckpointSpec, &Catalog),
+    (spec, repository): (&CheckpointSpec, &Repository),
     guard: SnapshotGuard<'_>,
     (attempt, bytes_max): (u32, u64),
     span: &Span,
@@ -339,10 +340,11 @@ async fn write_file(
     if entry.bytes > bytes_max {
         return Ok(entry);
     }
-    let object = catalog.object(&job.name, &name, &entry.object(shard))?;
+    let object = repository.object(&job.name, &name, &entry.object(shard))?;
     let _store_span = span.child("store file");
     let mut upload =
-        unless_stalled(hosted, STALL_TIMEOUT, catalog.store().upload(&object, entry.bytes)).await?;
+        unless_stalled(hosted, STALL_TIMEOUT, repository.store().upload(&object, entry.bytes))
+            .await?;
     let writing = async {
         let reading = (guard, read_span);
         while !batch.is_last {
@@ -499,9 +501,10 @@ mod tests {
         let view = checkpoint_view(directory.path(), 1, &[1]);
         server.on_view(view.clone());
         let spec = active_checkpoint(&view).expect("a checkpoint is in progress");
-        let catalog = catalog(spec).await;
+        let repository = repository(spec).await;
         let span = Span::default();
-        let stored = store(&server, &hosted, &view, (spec, &catalog), PrimaryEpoch(1), &span).await;
+        let stored =
+            store(&server, &hosted, &view, (spec, &repository), PrimaryEpoch(1), &span).await;
         assert_eq!(stored.expect("the file name is unused").attempt, 5001);
     }
 
@@ -553,8 +556,8 @@ mod tests {
         view
     }
 
-    async fn catalog(spec: &CheckpointSpec) -> Catalog {
-        super::super::catalog(&spec.uri, Access::Write).await.expect("open the store")
+    async fn repository(spec: &CheckpointSpec) -> Repository {
+        super::super::repository(&spec.uri, Access::Write).await.expect("open the store")
     }
 
     /// Waits until the checkpoint requested by [`checkpoint_view`] has a file.
@@ -604,10 +607,10 @@ mod tests {
             stored(directory.path(), 1).await;
             server.with(&hosted, |shard| shard.on_route(&route(2, 1, 2, &[1, 2])));
         };
-        let catalog = catalog(spec).await;
+        let repository = repository(spec).await;
         let span = Span::default();
         let (saved, ()) = tokio::join!(
-            save(&server, &hosted, &view, (spec, &catalog), PrimaryEpoch(1), &span),
+            save(&server, &hosted, &view, (spec, &repository), PrimaryEpoch(1), &span),
             replaced
         );
         let error = saved.expect_err("the push may have been lost in the failover");
@@ -621,9 +624,10 @@ mod tests {
         let hosted = server.all().pop().expect("one shard");
         let before = checkpoint_view(directory.path(), 1, &[1]);
         let spec = active_checkpoint(&before).expect("a checkpoint was in progress");
-        let catalog = catalog(spec).await;
+        let repository = repository(spec).await;
         let span = Span::default();
-        let saved = save(&server, &hosted, &before, (spec, &catalog), PrimaryEpoch(1), &span).await;
+        let saved =
+            save(&server, &hosted, &before, (spec, &repository), PrimaryEpoch(1), &span).await;
         assert!(saved.is_err_and(|error| error.to_string().contains("has ended")));
         assert_eq!(directory.path().read_dir().expect("readable").count(), 0);
     }

@@ -7,10 +7,10 @@ pub mod bucket;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_checkpoint::write::ShardFile;
 use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
@@ -207,7 +207,7 @@ pub fn store_in(dir: &Path) -> Store {
 
 /// Writes checkpoint `number` of the job: full if `chain` is empty, otherwise incremental.
 pub async fn checkpoint(
-    catalog: &Catalog,
+    repository: &Repository,
     number: u64,
     chain: &[&Manifest],
     rows: u64,
@@ -217,7 +217,7 @@ pub async fn checkpoint(
     for shard in (0..SHARDS).map(ShardId) {
         let base = chain.last().map_or(Lsn::ZERO, |base| base.files[shard.0 as usize].lsn);
         let file = write(shard, &pieces(shard, base, rows));
-        files.push(catalog.create_file(JOB, &name, shard, 1, file).await.unwrap());
+        files.push(repository.create_file(JOB, &name, shard, 1, file).await.unwrap());
     }
     let job = JobSpec { name: JOB.into(), shards: SHARDS, replicas: 2, min_in_sync: 1, seed: 7 };
     let manifest = Manifest {
@@ -236,8 +236,8 @@ pub async fn checkpoint(
         task_queue: None,
         consistency: Consistency::hybrid(1),
     };
-    catalog.create_manifest(&manifest).await.unwrap();
-    assert_eq!(catalog.manifest(JOB, &manifest.checkpoint).await.unwrap(), manifest);
+    repository.create_manifest(&manifest).await.unwrap();
+    assert_eq!(repository.manifest(JOB, &manifest.checkpoint).await.unwrap(), manifest);
     manifest
 }
 
@@ -256,12 +256,12 @@ pub fn python() -> Option<String> {
 }
 
 /// Puts the user's files next to checkpoints and into them, deletes checkpoints in every way, and
-/// checks that exactly the user's files remain. The catalog must be empty.
-pub(crate) async fn check_foreign_files_survive(catalog: &Catalog) {
-    let store = catalog.store();
+/// checks that exactly the user's files remain. The repository must be empty.
+pub(crate) async fn check_foreign_files_survive(repository: &Repository) {
+    let store = repository.store();
     let mut names = Vec::new();
     for number in 1..=3 {
-        names.push(checkpoint(catalog, number, &[], 40).await.checkpoint);
+        names.push(checkpoint(repository, number, &[], 40).await.checkpoint);
     }
     let shard = "shard-00000.e1.n1.a1.safetensors";
     let mut foreign = vec![
@@ -278,12 +278,12 @@ pub(crate) async fn check_foreign_files_survive(catalog: &Catalog) {
     for file in &foreign {
         store.create(&format!("{JOB}/{file}"), 4, &b"mine"[..]).await.unwrap();
     }
-    assert_eq!(catalog.list(JOB).await.unwrap().len(), 3, "a foreign manifest is no checkpoint");
+    assert_eq!(repository.list(JOB).await.unwrap().len(), 3, "a foreign manifest is no checkpoint");
 
-    assert!(catalog.delete(JOB, &CheckpointName::new("2024-01-15").unwrap()).await.is_err());
-    assert_eq!(catalog.prune(JOB, 1, &[]).await.unwrap().deleted.len(), 2);
-    catalog.delete(JOB, &names[2]).await.unwrap();
-    catalog.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
+    assert!(repository.delete(JOB, &CheckpointName::new("2024-01-15").unwrap()).await.is_err());
+    assert_eq!(repository.prune(JOB, 1, &[]).await.unwrap().deleted.len(), 2);
+    repository.delete(JOB, &names[2]).await.unwrap();
+    repository.sweep(JOB, &CheckpointName::at(9, 0), &[]).await.unwrap();
 
     for file in &foreign {
         assert!(store.exists(&format!("{JOB}/{file}")).await.unwrap(), "{file} was deleted");

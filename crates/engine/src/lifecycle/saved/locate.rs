@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use downpour_checkpoint::catalog::Catalog;
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_client::{Job, Session, SessionKind, SessionOptions};
 use downpour_core::model::spec::{Shape, Variable};
@@ -80,17 +80,17 @@ impl Cluster {
                 )));
             }
         };
-        let catalog = Catalog::new(Store::open(location, Access::Read)?);
+        let repository = Repository::new(Store::open(location, Access::Read)?);
         let manifest = match CheckpointName::new(checkpoint) {
-            Ok(name) => catalog.manifest(job, &name).await?,
-            Err(_) => catalog.approved(job).await?.manifest,
+            Ok(name) => repository.manifest(job, &name).await?,
+            Err(_) => repository.approved(job).await?.manifest,
         };
         let name = format!("checkpoint {} of job {job:?} in {location}", manifest.checkpoint);
         require_finished(&name, &manifest.claims)?;
-        let chain = catalog.chain(manifest.clone()).await?;
-        catalog.check_chain(&chain).await?;
+        let chain = repository.chain(manifest.clone()).await?;
+        repository.check_chain(&chain).await?;
         let variables = listed(&manifest.variables);
-        self.saved(name, &manifest.labels, variables, Storage::Checkpoint(catalog, chain.into()))
+        self.saved(name, &manifest.labels, variables, Storage::Checkpoint(repository, chain.into()))
             .map(Some)
     }
 

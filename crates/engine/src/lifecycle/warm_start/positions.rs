@@ -26,11 +26,11 @@ pub(super) struct Positions {
 impl Positions {
     /// Reads the positions for a job of `shards` shards. Fails if that job would repeat a step.
     pub(super) fn read(cluster: &Cluster, source: &SavedModel, shards: u32) -> Result<Self> {
-        let Some((catalog, manifest)) = source.checkpoint() else { return Ok(Self::default()) };
+        let Some((repository, manifest)) = source.checkpoint() else { return Ok(Self::default()) };
         let own = manifest.task_queue.iter().flat_map(TaskQueue::positions);
         let begun = own.filter(|(_, position)| *position != StreamPosition::default());
         let mut streams: Vec<v1::StreamPosition> = begun.map(Into::into).collect();
-        let content = INHERITED_POSITIONS.saved_content(catalog, manifest);
+        let content = INHERITED_POSITIONS.saved_content(repository, manifest);
         if let Some(content) = cluster.block_on_interruptible(content)? {
             let mut earlier = INHERITED_POSITIONS.decode(&content)?;
             earlier.retain(|earlier| streams.iter().all(|own| own.data != earlier.data));

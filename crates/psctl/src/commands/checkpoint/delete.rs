@@ -37,7 +37,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let catalog = open(&args.from).await?;
+    let repository = open(&args.from).await?;
     if !args.yes {
         return Err(Exit::Usage(
             "deleting checkpoints cannot be undone; pass --yes to confirm".into(),
@@ -47,7 +47,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let deleted = match (&args.checkpoint, args.keep) {
         (Some(name), _) => {
             let name = parse_name(name)?;
-            match catalog.delete(&args.job, &name).await {
+            match repository.delete(&args.job, &name).await {
                 Err(Error::Missing(_)) => bail!(
                     "checkpoint \"{name}\" not found; run `psctl checkpoint list {}` to see \
                      what exists",
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         }
         (None, keep) => {
             let keep = keep.map_or(usize::MAX, |keep| keep as usize);
-            catalog.prune(&args.job, keep, &[]).await?.deleted
+            repository.prune(&args.job, keep, &[]).await?.deleted
         }
     };
     deleted.iter().for_each(|name| print_status!("deleted {name}"));

@@ -26,16 +26,16 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let catalog = open(&args.from).await?;
+    let repository = open(&args.from).await?;
     let jobs = match &args.job {
         Some(job) => vec![job.clone()],
-        None => catalog.jobs().await?,
+        None => repository.jobs().await?,
     };
     let mut rows = Vec::new();
     for job in jobs {
-        let listed = catalog.list(&job).await?;
+        let listed = repository.list(&job).await?;
         // A location without a usable checkpoint is listed all the same.
-        let latest = catalog.latest(&job).await.ok().map(|latest| latest.manifest);
+        let latest = repository.latest(&job).await.ok().map(|latest| latest.manifest);
         let best = latest.as_ref().and_then(Manifest::best);
         for (name, manifest) in listed {
             rows.push(match manifest {

@@ -140,7 +140,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
     // Read the checkpoint here too, to report problems before anything is replaced.
     let CheckpointSelector { from, job, checkpoint } = &args.selector;
-    let (catalog, manifest) = super::find_approved(from, job, checkpoint.as_deref()).await?;
+    let (repository, manifest) = super::find_approved(from, job, checkpoint.as_deref()).await?;
     let checkpoint = manifest.checkpoint.to_string();
     let job_name = args.name.as_ref().unwrap_or(&args.selector.job);
     let existing = view_of(&coordinators, job_name).await?;
@@ -164,11 +164,11 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             );
             delete::confirm(job_name)?;
         }
-        super::verify::verify_chain(&catalog, manifest, format)
+        super::verify::verify_chain(&repository, manifest, format)
             .await
             .context("checkpoint verification failed, so the job was not replaced")?;
     } else {
-        catalog.check_files(&manifest).await?;
+        repository.check_files(&manifest).await?;
     }
     let mut request = v1::RestoreJobRequest {
         uri: args.selector.from.uri().into(),
@@ -235,7 +235,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
                 args.selector.from
             );
             // A read-only copy is a fine source, unless its readers would get another model.
-            let current = catalog.resume_point(job_name).await;
+            let current = repository.resume_point(job_name).await;
             let is_current = current.is_ok_and(|name| name.as_str() == response.checkpoint);
             ensure!(is_current, "{problem}: {error}");
             print_status!("warning: {problem}: {error}");

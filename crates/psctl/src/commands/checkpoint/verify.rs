@@ -1,8 +1,8 @@
 //! `psctl checkpoint verify`
 
 use anyhow::bail;
-use downpour_checkpoint::catalog::{Catalog, Latest};
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::{Latest, Repository};
 use downpour_predict::export::BYTES;
 
 use super::{CheckpointSelector, Summary};
@@ -24,9 +24,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    let (catalog, Latest { manifest, damaged }) = args.selector.find().await?;
+    let (repository, Latest { manifest, damaged }) = args.selector.find().await?;
     let summary = Summary::of(&manifest);
-    verify_chain(&catalog, manifest, format).await?;
+    verify_chain(&repository, manifest, format).await?;
     if let Some((newest, _)) = damaged.first() {
         bail!(
             "the latest checkpoint, {newest}, is damaged; a restore would use {}, which is intact",
@@ -44,14 +44,15 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
 
 /// Verifies every byte of a checkpoint and of those it depends on, with a progress bar.
 pub(super) async fn verify_chain(
-    catalog: &Catalog,
+    repository: &Repository,
     manifest: Manifest,
     format: Format,
 ) -> anyhow::Result<()> {
     let bar = Progress::new(format);
-    let reference = catalog.protect(&manifest).await?;
-    let outcome =
-        catalog.verify(manifest, move |done, total| bar.set("verified", done, total, BYTES)).await;
+    let reference = repository.protect(&manifest).await?;
+    let outcome = repository
+        .verify(manifest, move |done, total| bar.set("verified", done, total, BYTES))
+        .await;
     reference.release().await;
     Ok(outcome?)
 }

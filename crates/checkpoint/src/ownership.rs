@@ -1,18 +1,18 @@
-//! The claims that name the writer of a job's location (docs/internals/protocol.md 8.11).
+//! The ownership records that name the writer of a job's location (docs/internals/protocol.md 8.11).
 //!
-//! A claim is a small file beside the job's checkpoints, with the *writer epoch* in its name. Files
-//! are create-only, so only one of two writers can take an epoch. Claims are never deleted.
+//! An ownership record is a small file beside the job's checkpoints, with the *writer epoch* in its name. Files
+//! are create-only, so only one of two writers can take an epoch. The records are never deleted.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::Catalog;
 use crate::manifest::Manifest;
-use crate::name::{CheckpointName, claim_epoch, claim_object};
+use crate::name::{CheckpointName, ownership_epoch, ownership_object};
+use crate::repository::Repository;
 use crate::{Error, Malformed};
 
-const CLAIM_BYTES_MAX: u64 = 64 << 10;
+const OWNERSHIP_BYTES_MAX: u64 = 64 << 10;
 /// The job ID in a fence.
 const NO_JOB: u64 = 0;
 
@@ -27,7 +27,7 @@ pub struct Writer {
 
 /// The record that a writer has taken over a job's location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct Ownership {
     /// The writer epoch, which starts at 1.
     pub epoch: u64,
     /// The only job that may write here, until there is a higher epoch.
@@ -77,8 +77,8 @@ pub enum Takeover {
     Save,
 }
 
-impl Claim {
-    /// Returns true if this claim only stops the previous writer. See [`Catalog::fence`].
+impl Ownership {
+    /// Returns true if this ownership only stops the previous writer. See [`Repository::fence`].
     #[must_use]
     pub fn is_fence(&self) -> bool {
         self.writer.job == NO_JOB
@@ -91,71 +91,71 @@ impl Claim {
     }
 }
 
-impl Catalog {
-    /// Returns the claim of the job's current writer, or `None` if there is no claim.
+impl Repository {
+    /// Returns the ownership of the job's current writer, or `None` if there is no ownership.
     ///
     /// # Errors
-    /// Fails if the store cannot be read or the claim is damaged.
-    pub async fn newest_claim(&self, job: &str) -> Result<Option<Claim>, Error> {
+    /// Fails if the store cannot be read or the ownership is damaged.
+    pub async fn newest_ownership(&self, job: &str) -> Result<Option<Ownership>, Error> {
         let files = self.store().list_sizes(&self.job_dir(job)?).await?;
-        match files.keys().filter_map(|file| claim_epoch(file)).max() {
-            Some(epoch) => self.claim(job, epoch).await,
+        match files.keys().filter_map(|file| ownership_epoch(file)).max() {
+            Some(epoch) => self.ownership(job, epoch).await,
             None => Ok(None),
         }
     }
 
-    /// Returns the claim of a writer epoch, if it exists.
+    /// Returns the ownership of a writer epoch, if it exists.
     ///
     /// # Errors
-    /// See [`Catalog::newest_claim`].
-    pub async fn claim(&self, job: &str, epoch: u64) -> Result<Option<Claim>, Error> {
-        let object = self.claim_object(job, epoch)?;
-        let json = match self.store().read(&object, CLAIM_BYTES_MAX).await {
+    /// See [`Repository::newest_ownership`].
+    pub async fn ownership(&self, job: &str, epoch: u64) -> Result<Option<Ownership>, Error> {
+        let object = self.ownership_object(job, epoch)?;
+        let json = match self.store().read(&object, OWNERSHIP_BYTES_MAX).await {
             Err(Error::Missing(_)) => return Ok(None),
             json => json?,
         };
-        let cause = match serde_json::from_slice::<Claim>(&json) {
-            Ok(claim) if claim.epoch == epoch => return Ok(Some(claim)),
-            Ok(claim) => format!("it has the epoch {}", claim.epoch),
+        let cause = match serde_json::from_slice::<Ownership>(&json) {
+            Ok(ownership) if ownership.epoch == epoch => return Ok(Some(ownership)),
+            Ok(ownership) => format!("it has the epoch {}", ownership.epoch),
             Err(error) => error.to_string(),
         };
         let problem = format!(
             "is damaged ({cause}); delete this file, and restore a checkpoint by its name with \
              `psctl checkpoint restore`"
         );
-        Err(Malformed::new("claim", problem).in_object(self.store().full_name(&object)))
+        Err(Malformed::new("ownership", problem).in_object(self.store().full_name(&object)))
     }
 
-    /// Returns the newest claim up to `newest` that `accept` accepts.
+    /// Returns the newest ownership up to `newest` that `accept` accepts.
     ///
     /// # Errors
-    /// See [`Catalog::newest_claim`].
-    pub async fn find_claim(
+    /// See [`Repository::newest_ownership`].
+    pub async fn find_ownership(
         &self,
         job: &str,
-        newest: Option<Claim>,
-        accept: impl Fn(&Claim) -> bool,
-    ) -> Result<Option<Claim>, Error> {
-        let mut claim = newest;
-        while let Some(other) = claim.take_if(|claim| !accept(claim))
+        newest: Option<Ownership>,
+        accept: impl Fn(&Ownership) -> bool,
+    ) -> Result<Option<Ownership>, Error> {
+        let mut ownership = newest;
+        while let Some(other) = ownership.take_if(|ownership| !accept(ownership))
             && let Some(epoch) = other.epoch.checked_sub(1)
         {
-            claim = self.claim(job, epoch).await?;
+            ownership = self.ownership(job, epoch).await?;
         }
-        Ok(claim)
+        Ok(ownership)
     }
 
-    /// Makes `writer` the successor of `previous`, which must be the newest claim.
+    /// Makes `writer` the successor of `previous`, which must be the newest ownership.
     ///
     /// # Errors
     /// Fails with [`Error::Exists`] if another writer was faster, or if the store fails.
     pub async fn take_over(
         &self,
         job: &str,
-        previous: Option<&Claim>,
+        previous: Option<&Ownership>,
         (writer, life): (Writer, &str),
         takeover: &Takeover,
-    ) -> Result<Claim, Error> {
+    ) -> Result<Ownership, Error> {
         let parent = match takeover {
             Takeover::Restore(name) => self.manifest(job, name).await,
             Takeover::FreshStart | Takeover::Save => {
@@ -176,7 +176,7 @@ impl Catalog {
             }
             _ => None,
         };
-        let claim = Claim {
+        let ownership = Ownership {
             served_life,
             epoch: previous.map_or(1, |previous| previous.epoch + 1),
             writer,
@@ -189,27 +189,34 @@ impl Catalog {
             names_from_ms: names_from_ms.max(previous.map_or(0, |previous| previous.names_from_ms)),
             parent,
         };
-        self.create_claim(job, claim).await
+        self.create_ownership(job, ownership).await
     }
 
-    /// Stops the writer of `previous`, which must be the newest claim, but keeps its history. From
+    /// Stops the writer of `previous`, which must be the newest ownership, but keeps its history. From
     /// then on, the current model includes every save that this writer has reported as complete.
     ///
     /// # Errors
-    /// See [`Catalog::take_over`].
-    pub async fn fence(&self, job: &str, previous: Claim, cluster: u64) -> Result<Claim, Error> {
+    /// See [`Repository::take_over`].
+    pub async fn fence(
+        &self,
+        job: &str,
+        previous: Ownership,
+        cluster: u64,
+    ) -> Result<Ownership, Error> {
         let writer = Writer { cluster, job: NO_JOB };
-        self.create_claim(job, Claim { epoch: previous.epoch + 1, writer, ..previous }).await
+        self.create_ownership(job, Ownership { epoch: previous.epoch + 1, writer, ..previous })
+            .await
     }
 
-    async fn create_claim(&self, job: &str, claim: Claim) -> Result<Claim, Error> {
-        let json = serde_json::to_vec(&claim).expect("a claim always serializes to JSON");
-        let object = self.claim_object(job, claim.epoch)?;
+    async fn create_ownership(&self, job: &str, ownership: Ownership) -> Result<Ownership, Error> {
+        let json =
+            serde_json::to_vec(&ownership).expect("an ownership record always serializes to JSON");
+        let object = self.ownership_object(job, ownership.epoch)?;
         self.store().create(&object, json.len() as u64, io::Cursor::new(json)).await?;
-        Ok(claim)
+        Ok(ownership)
     }
 
-    fn claim_object(&self, job: &str, epoch: u64) -> Result<String, Error> {
-        Ok(format!("{}/{}", self.job_dir(job)?, claim_object(epoch)))
+    fn ownership_object(&self, job: &str, epoch: u64) -> Result<String, Error> {
+        Ok(format!("{}/{}", self.job_dir(job)?, ownership_object(epoch)))
     }
 }

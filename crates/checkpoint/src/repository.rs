@@ -33,7 +33,7 @@ const SWEPT_MAX: usize = 100;
 
 /// The checkpoints of one store.
 #[derive(Clone, Debug)]
-pub struct Catalog {
+pub struct Repository {
     store: Store,
 }
 
@@ -46,7 +46,7 @@ pub struct ChainFile {
     pub entry: ShardEntry,
 }
 
-/// The result of [`Catalog::latest`].
+/// The result of [`Repository::latest`].
 #[derive(Debug)]
 pub struct Latest {
     /// The manifest of the newest complete checkpoint.
@@ -55,7 +55,7 @@ pub struct Latest {
     pub damaged: Vec<(CheckpointName, Error)>,
 }
 
-/// The result of [`Catalog::prune`].
+/// The result of [`Repository::prune`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PruneResult {
     /// The retained checkpoints, oldest first.
@@ -74,11 +74,11 @@ pub struct RetentionPlan {
     pub surplus: Vec<Manifest>,
 }
 
-impl Catalog {
-    /// Creates a catalog of the checkpoints in `store`.
+impl Repository {
+    /// Creates a repository of the checkpoints in `store`.
     #[must_use]
     pub fn new(store: Store) -> Self {
-        Catalog { store }
+        Repository { store }
     }
 
     /// Returns the underlying store.
@@ -177,7 +177,7 @@ impl Catalog {
     }
 
     /// Returns the current model: the first checkpoint in the job's [`History`] whose manifest is
-    /// valid and whose files [exist](Catalog::check_files). Logs a warning for each one it skips.
+    /// valid and whose files [exist](Repository::check_files). Logs a warning for each one it skips.
     ///
     /// # Errors
     /// Fails if there is no checkpoint ([`Error::Missing`]), all checkpoints are damaged, or the
@@ -186,17 +186,17 @@ impl Catalog {
         self.latest_before(job, None).await
     }
 
-    /// Like [`Catalog::latest`], but considers only checkpoints older than `before`.
+    /// Like [`Repository::latest`], but considers only checkpoints older than `before`.
     ///
     /// # Errors
-    /// See [`Catalog::latest`].
+    /// See [`Repository::latest`].
     pub async fn latest_before(
         &self,
         job: &str,
         before: Option<&CheckpointName>,
     ) -> Result<Latest, Error> {
         let mut damaged = Vec::new();
-        let mut history = History::new(self, job, self.newest_claim(job).await?).await?;
+        let mut history = History::new(self, job, self.newest_ownership(job).await?).await?;
         while let Some((name, manifest)) = history.next().await? {
             if before.is_some_and(|before| name >= *before) {
                 continue;
@@ -286,10 +286,10 @@ impl Catalog {
         self.chain_from(manifest, 0).await
     }
 
-    /// Like [`Catalog::chain`], but leaves out the oldest `skipped` bases.
+    /// Like [`Repository::chain`], but leaves out the oldest `skipped` bases.
     ///
     /// # Errors
-    /// See [`Catalog::chain`].
+    /// See [`Repository::chain`].
     pub async fn chain_from(
         &self,
         manifest: Manifest,
@@ -357,7 +357,7 @@ impl Catalog {
     /// the latency of a bucket from a reader of small increments.
     ///
     /// # Errors
-    /// See [`Catalog::open_file`].
+    /// See [`Repository::open_file`].
     pub async fn open_some(
         &self,
         files: &[(&Manifest, ShardId)],
@@ -445,10 +445,10 @@ impl Catalog {
         self.check_chain(&self.chain(manifest.clone()).await?).await
     }
 
-    /// Like [`Catalog::check_files`], for the result of [`Catalog::chain`].
+    /// Like [`Repository::check_files`], for the result of [`Repository::chain`].
     ///
     /// # Errors
-    /// See [`Catalog::check_files`].
+    /// See [`Repository::check_files`].
     pub async fn check_chain(&self, chain: &[Manifest]) -> Result<(), Error> {
         let mut files = Vec::new();
         for shard in (0..chain.last().map_or(0, |last| last.job.shards)).map(ShardId) {
@@ -461,10 +461,10 @@ impl Catalog {
         self.check_sizes(files).await
     }
 
-    /// Like [`Catalog::check_files`], but ignores the checkpoint's bases.
+    /// Like [`Repository::check_files`], but ignores the checkpoint's bases.
     ///
     /// # Errors
-    /// See [`Catalog::check_files`].
+    /// See [`Repository::check_files`].
     pub async fn check_own_files(&self, manifest: &Manifest) -> Result<(), Error> {
         let files = (0..).map(ShardId).zip(&manifest.files);
         let files = files.filter(|(_, entry)| entry.has_file());
@@ -617,7 +617,7 @@ impl Catalog {
         })
     }
 
-    /// Deletes the checkpoints of all lives that [`Catalog::plan_retention`] reports as surplus,
+    /// Deletes the checkpoints of all lives that [`Repository::plan_retention`] reports as surplus,
     /// except the current model, its best and approved checkpoints, and those of the channels.
     ///
     /// # Errors
