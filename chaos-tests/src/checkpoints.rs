@@ -125,7 +125,7 @@ mod tests {
             job: downpour_probe::job("saved", 1, 1),
             variables: Vec::new(),
             initialized: Vec::new(),
-            labels: BTreeMap::new(),
+            properties: BTreeMap::new(),
             claims: Default::default(),
             sessions: ClosedSessions::default(),
             chain: Vec::new(),

@@ -452,14 +452,14 @@ impl Coordinator for Service {
         Ok(Response::new(v1::AttachResponse { upload }))
     }
 
-    async fn label_job(
+    async fn set_property(
         &self,
-        request: Request<v1::LabelJobRequest>,
-    ) -> RpcResult<v1::LabelJobResponse> {
+        request: Request<v1::SetPropertyRequest>,
+    ) -> RpcResult<v1::SetPropertyResponse> {
         let request = self.for_job(request, |request| request.job).await?;
-        let reply = self.propose(Body::LabelJob(request)).await?;
-        let Reply::Labeled { changed, value } = reply else { return Err(mismatch()) };
-        Ok(Response::new(v1::LabelJobResponse { changed, value }))
+        let reply = self.propose(Body::SetProperty(request)).await?;
+        let Reply::PropertySet { changed, value } = reply else { return Err(mismatch()) };
+        Ok(Response::new(v1::SetPropertyResponse { changed, value }))
     }
 
     async fn open_session(

@@ -8,7 +8,7 @@
 //! [`State::apply`] dispatches to these modules:
 //!
 //! - [`nodes`]: registering servers and marking them dead.
-//! - [`jobs`]: jobs, variables and labels.
+//! - [`jobs`]: jobs, variables and properties.
 //! - [`attachments`]: the names of attachments, and their uploads.
 //! - [`sessions`]: client sessions.
 //! - [`task_queues`]: task queues.
@@ -145,8 +145,8 @@ pub struct Job {
     pub view: Arc<JobView>,
     /// The random ID of the job's life. A restore takes it from the checkpoint.
     pub life: String,
-    /// Key-value labels for operators and tools.
-    pub labels: BTreeMap<String, String>,
+    /// Key-value properties for operators and tools.
+    pub properties: BTreeMap<String, String>,
     /// The job's warm start, initial rows and imports.
     pub claims: Arc<Claims>,
     /// Set if a worker has started the job fresh.
@@ -205,11 +205,11 @@ pub enum Reply {
         /// A version of the job's view that contains all of the variables.
         version: u64,
     },
-    /// The result of a label change.
-    Labeled {
+    /// The result of a property change.
+    PropertySet {
         /// True if the compare-and-swap succeeded.
         changed: bool,
-        /// The committed value, or an empty string if the label is absent.
+        /// The committed value, or an empty string if the property is absent.
         value: String,
     },
     /// The new session.
@@ -299,7 +299,7 @@ impl State {
                 self.mark_initialized(job, session, &variables)
             }
             Command::Attach(job, attach) => self.attach(job, attach),
-            Command::LabelJob(job, change) => self.label_job(job, change),
+            Command::SetProperty(job, change) => self.set_property(job, change),
             Command::OpenSession(job, opening) => self.open_session(job, opening),
             Command::CloseSessions(sessions) => self.close_sessions(&sessions),
             Command::BeginCheckpoint(start) => self.begin_checkpoint(start),

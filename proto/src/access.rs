@@ -66,7 +66,7 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     ("Coordinator/CheckLocation", TRAIN),
     ("Coordinator/MarkInitialized", TRAIN),
     ("Coordinator/Attach", TRAIN),
-    ("Coordinator/LabelJob", TRAIN),
+    ("Coordinator/SetProperty", TRAIN),
     ("Coordinator/DefineTaskQueue", TRAIN),
     ("Coordinator/AdvanceTaskQueue", TRAIN),
     ("Coordinator/ScheduleCheckpoints", TRAIN),

@@ -29,7 +29,7 @@ def scores(path):
 def test_large_network_outlives_servers_and_is_saved_once(tmp_path):
     location = tmp_path / "checkpoints"
     paths = (tmp_path / f"export-{number}" for number in itertools.count())
-    # This constant is part of the graph, and is larger than any label can be.
+    # This constant is part of the graph, and is larger than any property can be.
     offsets = torch.arange(150_000.0)
     expected = [key + 1 for key in KEYS]
 

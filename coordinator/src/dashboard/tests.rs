@@ -86,14 +86,14 @@ fn dead_servers_and_their_shards_are_reported() {
 }
 
 #[test]
-fn state_has_the_fields_of_psctl_but_no_labels() {
+fn state_has_the_fields_of_psctl_but_no_properties() {
     let mut cluster = cluster(2, 2, 1);
-    cluster.jobs[0].labels.insert("data".into(), "s3://private".into());
+    cluster.jobs[0].properties.insert("data".into(), "s3://private".into());
     let status = serde_json::to_value(downpour_proto::status::Cluster::new(&cluster)).unwrap();
     let state = serde_json::to_value(model(cluster)).unwrap();
     assert_eq!(state["nodes"], status["nodes"]);
     for (name, value) in status["jobs"][0].as_object().unwrap() {
-        let expected = if name == "labels" { &serde_json::json!({}) } else { value };
+        let expected = if name == "properties" { &serde_json::json!({}) } else { value };
         assert_eq!(state["jobs"][0].get(name), Some(expected), "{name}");
     }
 }

@@ -242,7 +242,7 @@ async fn roll_back(
         instead_of: unusable.map(|_| checkpoint.into()),
         epoch_min: epoch_after(&manifest).0,
         shards: recoveries.into_iter().map(ShardRecoveryEntry::from).collect(),
-        labels: repository.restorable_labels(&manifest).await?,
+        properties: repository.restorable_properties(&manifest).await?,
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
         claims: claim_records(&manifest.claims),
         task_queue: manifest.task_queue.as_ref().map(Into::into),

@@ -1,7 +1,7 @@
 //! Finds and checks the checkpoint that a job is restored from (docs/internals/protocol.md 8.4).
 
 use downpour_checkpoint::Error as StoreError;
-use downpour_checkpoint::manifest::{DESCRIPTION_LABEL, Manifest};
+use downpour_checkpoint::manifest::{DESCRIPTION_PROPERTY, Manifest};
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
@@ -110,7 +110,7 @@ pub async fn command(
         spec.replicas = replicas;
         spec.min_in_sync = spec.min_in_sync.min(replicas);
     }
-    let mut labels = repository.restorable_labels(manifest).await?;
+    let mut properties = repository.restorable_properties(manifest).await?;
     let mut variables = manifest.variables.clone();
     let mut consistency = manifest.consistency.clone();
     let task_queue = if keep_task_queue {
@@ -126,8 +126,8 @@ pub async fn command(
             }
             if view.variables.len() == variables.len() {
                 consistency = view.consistency.clone();
-                if let Some(description) = replaced.labels.get(DESCRIPTION_LABEL) {
-                    labels.insert(DESCRIPTION_LABEL.into(), description.clone());
+                if let Some(description) = replaced.properties.get(DESCRIPTION_PROPERTY) {
+                    properties.insert(DESCRIPTION_PROPERTY.into(), description.clone());
                 }
             }
         }
@@ -146,7 +146,7 @@ pub async fn command(
         spec: Some((&spec).into()),
         variables: variables.iter().map(Into::into).collect(),
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
-        labels,
+        properties,
         high_water: manifest.sessions.high_water,
         request: Some(checkpoint_spec),
         replace,

@@ -118,7 +118,7 @@ fn reports(job: &Job, liveness: &Liveness) -> impl Iterator<Item = v1::ShardRepo
 fn summary(job: &Job, task_queue: Option<&Arc<TaskQueue>>, liveness: &Liveness) -> v1::JobStatus {
     let checkpoints = &job.checkpoints;
     v1::JobStatus {
-        labels: job.labels.clone().into_iter().collect(),
+        properties: job.properties.clone().into_iter().collect(),
         file_failures: liveness.file_failures(&job.view),
         saved_shards: checkpoints.open.as_ref().map_or(0, |open| open.saved.len() as u32),
         checkpoints: Some(without_files(checkpoints)),
@@ -133,7 +133,7 @@ fn without_files(checkpoints: &v1::JobCheckpoints) -> v1::JobCheckpoints {
     let open = checkpoints.open.as_ref().map(|open| v1::OpenCheckpoint {
         saved: Vec::new(),
         initialized: Vec::new(),
-        labels: Vec::new(),
+        properties: Vec::new(),
         task_queue: None,
         claims: Vec::new(),
         consistency: None,

@@ -1,13 +1,13 @@
 //! The names of a job's attachments (docs/internals/protocol.md 8.14).
 //!
-//! A label names an attachment only while shard 0 has all of it, or is loading it.
+//! A property names an attachment only while shard 0 has all of it, or is loading it.
 
 use std::collections::BTreeMap;
 
 use downpour_core::cluster::attachment::{ATTACHMENT_SHARD, AttachmentName, AttachmentsInUse};
 use downpour_core::id::JobId;
 
-use super::command::LabelChange;
+use super::command::PropertyChange;
 use super::command::attaching::Attach;
 use super::jobs::check_open;
 use super::size::ATTACHMENT_BYTES;
@@ -17,7 +17,7 @@ use super::{Job, Outcome, Rejection, Reply, State};
 const UPLOADS_MAX: usize = 1024;
 
 impl State {
-    /// Sets the label if the attachment is stored. Otherwise, replies with the view version at
+    /// Sets the property if the attachment is stored. Otherwise, replies with the view version at
     /// which the session's upload began.
     pub(super) fn attach(&mut self, id: JobId, attach: Attach) -> Outcome {
         let Attach { session, key, name, uploaded } = attach;
@@ -35,7 +35,7 @@ impl State {
         let used = &job.view.requests.attachments;
         let upload = used.uploads.get(&(session, name)).copied();
         if used.is_stored(name) || (upload.is_some() && upload == uploaded) {
-            self.label_job(id, LabelChange { key, value: name.to_string(), expected: None })?;
+            self.set_property(id, PropertyChange { key, value: name.to_string(), expected: None })?;
             return Ok(Reply::Done);
         }
         if let Some(began) = upload {
@@ -52,18 +52,18 @@ impl State {
         Ok(Reply::ViewVersion(version))
     }
 
-    /// Updates the view after a change of the job's labels, sessions or open checkpoint.
+    /// Updates the view after a change of the job's properties, sessions or open checkpoint.
     pub(super) fn reconcile_attachments(&mut self, id: JobId) {
         let version = self.cluster.version;
         let Some(job) = self.cluster.job(id) else { return };
-        let labeled = AttachmentName::among(job.labels.values());
-        let captured = job.checkpoints.open.iter().flat_map(|open| &open.labels);
-        let saving = AttachmentName::among(captured.map(|label| &label.value));
+        let referenced = AttachmentName::among(job.properties.values());
+        let captured = job.checkpoints.open.iter().flat_map(|open| &open.properties);
+        let saving = AttachmentName::among(captured.map(|property| &property.value));
         let mut uploads = job.view.requests.attachments.uploads.clone();
         uploads.retain(|(session, name), _| {
-            job.sessions.contains_key(session) && !labeled.contains(name)
+            job.sessions.contains_key(session) && !referenced.contains(name)
         });
-        let used = AttachmentsInUse { labeled, saving, uploads };
+        let used = AttachmentsInUse { referenced, saving, uploads };
         if used != job.view.requests.attachments {
             let view = self.job_mut(id).view_mut();
             view.requests.attachments = used;
@@ -73,19 +73,19 @@ impl State {
 }
 
 impl Job {
-    /// Returns the labels that name attachments to their `saved` values, and voids all uploads,
+    /// Returns the properties that name attachments to their `saved` values, and voids all uploads,
     /// because shard 0 is rolled back.
     pub(super) fn roll_back_attachments(&mut self, saved: &BTreeMap<String, String>) {
-        self.labels.retain(|_, value| !is_name(value));
-        self.labels.extend(saved.clone().into_iter().filter(|(_, value)| is_name(value)));
+        self.properties.retain(|_, value| !is_name(value));
+        self.properties.extend(saved.clone().into_iter().filter(|(_, value)| is_name(value)));
         self.view_mut().requests.attachments.uploads.clear();
     }
 
-    /// Returns all other labels to their `saved` values.
-    pub(super) fn roll_back_plain_labels(&mut self, mut saved: BTreeMap<String, String>) {
+    /// Returns all other properties to their `saved` values.
+    pub(super) fn roll_back_plain_properties(&mut self, mut saved: BTreeMap<String, String>) {
         saved.retain(|_, value| !is_name(value));
-        let current = std::mem::replace(&mut self.labels, saved);
-        self.labels.extend(current.into_iter().filter(|(_, value)| is_name(value)));
+        let current = std::mem::replace(&mut self.properties, saved);
+        self.properties.extend(current.into_iter().filter(|(_, value)| is_name(value)));
     }
 }
 

@@ -43,7 +43,7 @@ impl State {
         }
     }
 
-    /// Copies the job's current labels, initialized variables, consistency modes and task queue
+    /// Copies the job's current properties, initialized variables, consistency modes and task queue
     /// into the open checkpoint.
     pub(super) fn capture(&mut self, id: JobId) {
         let Some(mut open) = self.job_mut(id).checkpoints.open.take() else { return };
@@ -57,10 +57,12 @@ impl Cluster {
     /// See [`State::capture`].
     pub(super) fn capture(&self, job: &Job, open: &mut v1::OpenCheckpoint) {
         let initialized = job.dense.iter().filter(|(_, dense)| dense.initialized);
-        let label =
-            |(key, value): (&String, &String)| v1::Label { key: key.clone(), value: value.clone() };
+        let property = |(key, value): (&String, &String)| v1::Property {
+            key: key.clone(),
+            value: value.clone(),
+        };
         open.initialized = initialized.map(|(variable, _)| variable.0).collect();
-        open.labels = job.labels.iter().map(label).collect();
+        open.properties = job.properties.iter().map(property).collect();
         open.consistency = (job.view.consistency != Consistency::default())
             .then(|| v1::Consistency::from(&job.view.consistency));
         open.claims = claim_records(&job.claims.without_claimants());

@@ -20,7 +20,7 @@ use super::jobs::check_version;
 use super::locations::digest;
 use super::lost::{RollbackProgress, is_lost};
 use super::size::{
-    JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes, saved_claims_bytes, task_queue_bytes,
+    JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, property_bytes, saved_claims_bytes, task_queue_bytes,
 };
 use super::{DenseInit, Job, Outcome, Rejection, Reply, State};
 use crate::state::command::JobRestore;
@@ -50,14 +50,15 @@ impl State {
         let name = job.view.spec.name.as_str();
         let bases = chain.iter().map(|base| CheckpointRef::new(&request.uri, name, base));
         self.check_deletions(&request.uri, bases)?;
-        let labels: usize = job.labels.iter().map(|(key, value)| label_bytes(key, value)).sum();
+        let properties: usize =
+            job.properties.iter().map(|(key, value)| property_bytes(key, value)).sum();
         let tasks = self.cluster.captured_task_queue_bytes(id);
         let modes = v1::Consistency::from(&job.view.consistency).encoded_len();
         let sessions = awaited.len() * AWAITED_BYTES;
         self.check_size_limit(
             shards * SAVED_BYTES
                 + job.dense.len() * INITIALIZED_BYTES
-                + labels
+                + properties
                 + tasks
                 + modes
                 + saved_claims_bytes(&job.claims)
@@ -191,7 +192,7 @@ impl State {
             spec,
             variables,
             initialized,
-            labels,
+            properties,
             high_water,
             request,
             replace,
@@ -285,7 +286,7 @@ impl State {
                 consistency,
             }),
             life,
-            labels,
+            properties,
             sessions: [].into(),
             claims: Arc::new(claims),
             fresh_start: None,
@@ -436,7 +437,12 @@ impl Job {
             // Use the list from the start of the checkpoint: a variable initialized later may be
             // missing from shards that were saved earlier.
             initialized: open.initialized.iter().copied().map(VariableId).collect(),
-            labels: open.labels.iter().cloned().map(|label| (label.key, label.value)).collect(),
+            properties: open
+                .properties
+                .iter()
+                .cloned()
+                .map(|property| (property.key, property.value))
+                .collect(),
             sessions: ClosedSessions {
                 high_water: open_sessions.max().unwrap_or(0).max(closed.high_water),
                 open: self.sessions.keys().copied().collect(),

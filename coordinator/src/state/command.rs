@@ -54,9 +54,9 @@ const REQUEST_ID_BYTES_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 256;
 /// Maximum length of a checkpoint location URI, in bytes.
 const URI_BYTES_MAX: usize = 1024;
-/// Maximum length of a label value, in bytes. A job's model description is one value, and a
+/// Maximum length of a property value, in bytes. A job's model description is one value, and a
 /// compare-and-set must fit two values into one command.
-const LABEL_VALUE_BYTES_MAX: usize = COMMAND_BYTES_MAX * 7 / 32;
+const PROPERTY_VALUE_BYTES_MAX: usize = COMMAND_BYTES_MAX * 7 / 32;
 
 /// A command as stored in the Raft log.
 #[derive(Clone, PartialEq, Message)]
@@ -108,7 +108,7 @@ pub enum Body {
     #[prost(message, tag = "6")]
     MarkInitialized(v1::MarkInitializedRequest),
     #[prost(message, tag = "7")]
-    LabelJob(v1::LabelJobRequest),
+    SetProperty(v1::SetPropertyRequest),
     #[prost(message, tag = "8")]
     OpenSession(v1::OpenSessionRequest),
     #[prost(message, tag = "9")]
@@ -270,7 +270,7 @@ pub struct RollbackShards {
     #[prost(message, repeated, tag = "6")]
     pub shards: Vec<ShardRecoveryEntry>,
     #[prost(btree_map = "string, string", tag = "7")]
-    pub labels: BTreeMap<String, String>,
+    pub properties: BTreeMap<String, String>,
     #[prost(uint32, repeated, tag = "8")]
     pub initialized: Vec<u32>,
     #[prost(message, repeated, tag = "9")]
@@ -357,10 +357,10 @@ pub enum Command {
     DefineVariables(JobId, SessionId, Vec<VariableSpec>),
     /// Records that a session has pushed the initial values of these variables.
     MarkInitialized(JobId, SessionId, Vec<VariableId>),
-    /// Makes a label name an attachment, or begins its upload.
+    /// Makes a property name an attachment, or begins its upload.
     Attach(JobId, attaching::Attach),
-    /// Sets or removes a job label.
-    LabelJob(JobId, LabelChange),
+    /// Sets or removes a job property.
+    SetProperty(JobId, PropertyChange),
     /// Opens a client session in a job.
     OpenSession(JobId, NewSession),
     /// Closes sessions that ended or expired.
@@ -479,10 +479,10 @@ pub struct InSyncChange {
     pub diverged: bool,
 }
 
-/// See [`v1::LabelJobRequest`].
+/// See [`v1::SetPropertyRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub struct LabelChange {
+pub struct PropertyChange {
     pub key: String,
     pub value: String,
     pub expected: Option<String>,
@@ -548,18 +548,18 @@ impl TryFrom<Body> for Command {
                 request.variables.into_iter().map(VariableId).collect(),
             ),
             Body::Attach(request) => Command::Attach(job(request.job)?, request.try_into()?),
-            Body::LabelJob(request) => {
+            Body::SetProperty(request) => {
                 let id = job(request.job)?;
                 check_name("key", &request.key)?;
-                bounded("value", &request.value, LABEL_VALUE_BYTES_MAX)?;
+                bounded("value", &request.value, PROPERTY_VALUE_BYTES_MAX)?;
                 if AttachmentName::parse(&request.value).is_some() {
                     return Err(Invalid::new(
                         "value",
                         "names an attachment, so it requires Attach",
                     ));
                 }
-                let v1::LabelJobRequest { key, value, expected, .. } = request;
-                Command::LabelJob(id, LabelChange { key, value, expected })
+                let v1::SetPropertyRequest { key, value, expected, .. } = request;
+                Command::SetProperty(id, PropertyChange { key, value, expected })
             }
             Body::OpenSession(request) => {
                 let id = job(request.job)?;
@@ -718,7 +718,7 @@ impl TryFrom<RollbackShards> for RollbackPlan {
             checkpoint,
             epoch_min,
             shards,
-            labels,
+            properties,
             initialized,
             task_queue,
             instead_of,
@@ -739,7 +739,7 @@ impl TryFrom<RollbackShards> for RollbackPlan {
             from,
             epoch_min,
             shards,
-            labels,
+            properties,
             initialized,
             task_queue,
             instead_of,

@@ -91,8 +91,8 @@ impl State {
             Command::Attach(job, attach) => {
                 ("job", format!("attachment {} of job {} written", attach.key, name(job)?))
             }
-            Command::LabelJob(job, change) => {
-                ("job", format!("label {} of job {} written", change.key, name(job)?))
+            Command::SetProperty(job, change) => {
+                ("job", format!("property {} of job {} written", change.key, name(job)?))
             }
             Command::OpenSession(job, session) => {
                 ("job", format!("session {:?} opened in job {}", session.name, name(job)?))

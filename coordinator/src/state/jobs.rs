@@ -1,4 +1,4 @@
-//! Creating and deleting jobs, and managing their variables and labels.
+//! Creating and deleting jobs, and managing their variables and properties.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use downpour_proto::v1;
 use prost::Message as _;
 
 use super::lost::RollbackProgress;
-use super::size::{JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, label_bytes};
+use super::size::{JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, property_bytes};
 use super::{Defined, DenseInit, Job, Outcome, Rejection, Reply, State};
-use crate::state::command::{COMMAND_BYTES_MAX, LabelChange};
+use crate::state::command::{COMMAND_BYTES_MAX, PropertyChange};
 
 /// Maximum number of jobs.
 const JOBS_MAX: usize = 4096;
@@ -26,11 +26,11 @@ const VARIABLES_MAX: usize = 4096;
 /// Maximum total number of dense blocks per job. Servers iterate over all of them when a variable
 /// is defined.
 const BLOCKS_MAX: u64 = 4 << 20;
-/// Maximum number of labels per job.
-const LABELS_MAX: usize = 1024;
-/// Maximum total size of a job's labels, in bytes. A restore or rollback must fit them into one
+/// Maximum number of properties per job.
+const PROPERTIES_MAX: usize = 1024;
+/// Maximum total size of a job's properties, in bytes. A restore or rollback must fit them into one
 /// command.
-const LABELS_BYTES_MAX: usize = COMMAND_BYTES_MAX / 4;
+const PROPERTIES_BYTES_MAX: usize = COMMAND_BYTES_MAX / 4;
 /// Maximum total size of a job's variable definitions, in bytes. A restore must fit them into the
 /// same command.
 const VARIABLES_BYTES_MAX: usize = COMMAND_BYTES_MAX * 7 / 32;
@@ -72,7 +72,7 @@ impl State {
             view: Arc::new(view),
             // The time distinguishes clusters that were started from copies of one data directory.
             life: format!("{:016x}", mix64(mix64(self.cluster.id ^ job.0) ^ self.now_ms)),
-            labels: BTreeMap::new(),
+            properties: BTreeMap::new(),
             claims: Arc::default(),
             fresh_start: None,
             sessions: BTreeMap::new(),
@@ -209,39 +209,40 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Sets a label, or removes it if the value is empty. Acts as a compare-and-swap if `expected`
+    /// Sets a property, or removes it if the value is empty. Acts as a compare-and-swap if `expected`
     /// is set.
-    pub(super) fn label_job(&mut self, id: JobId, change: LabelChange) -> Outcome {
+    pub(super) fn set_property(&mut self, id: JobId, change: PropertyChange) -> Outcome {
         let job = self.job(id)?;
         let name = &job.view.spec.name;
-        let now = job.labels.get(&change.key).cloned().unwrap_or_default();
+        let now = job.properties.get(&change.key).cloned().unwrap_or_default();
         if change.expected.is_some_and(|expected| expected != now) {
-            return Ok(Reply::Labeled { changed: false, value: now });
+            return Ok(Reply::PropertySet { changed: false, value: now });
         }
-        if now.is_empty() && !change.value.is_empty() && job.labels.len() == LABELS_MAX {
-            let problem = format!("job {name:?} can have at most {LABELS_MAX} labels");
+        if now.is_empty() && !change.value.is_empty() && job.properties.len() == PROPERTIES_MAX {
+            let problem = format!("job {name:?} can have at most {PROPERTIES_MAX} properties");
             return Err(Rejection::FailedPrecondition(problem));
         }
-        let others = job.labels.iter().filter(|(key, _)| **key != change.key);
-        let bytes: usize = others.map(|(key, value)| label_bytes(key, value)).sum();
+        let others = job.properties.iter().filter(|(key, _)| **key != change.key);
+        let bytes: usize = others.map(|(key, value)| property_bytes(key, value)).sum();
         if !change.value.is_empty()
-            && bytes + label_bytes(&change.key, &change.value) > LABELS_BYTES_MAX
+            && bytes + property_bytes(&change.key, &change.value) > PROPERTIES_BYTES_MAX
         {
-            let problem =
-                format!("the labels of job {name:?} cannot exceed {LABELS_BYTES_MAX} bytes");
+            let problem = format!(
+                "the properties of job {name:?} cannot exceed {PROPERTIES_BYTES_MAX} bytes"
+            );
             return Err(Rejection::FailedPrecondition(problem));
         }
-        self.check_size_limit(label_bytes(&change.key, &change.value))?;
+        self.check_size_limit(property_bytes(&change.key, &change.value))?;
         if change.value != now {
-            let labels = &mut self.job_mut(id).labels;
+            let properties = &mut self.job_mut(id).properties;
             if change.value.is_empty() {
-                labels.remove(&change.key);
+                properties.remove(&change.key);
             } else {
-                labels.insert(change.key, change.value.clone());
+                properties.insert(change.key, change.value.clone());
             }
             self.reconcile_attachments(id);
         }
-        Ok(Reply::Labeled { changed: true, value: change.value })
+        Ok(Reply::PropertySet { changed: true, value: change.value })
     }
 }
 

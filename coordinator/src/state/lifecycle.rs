@@ -51,7 +51,7 @@ impl State {
     /// Removes the results of the evaluations that have ended.
     pub(super) fn free_results(&mut self, id: JobId) {
         let job = self.job_mut(id);
-        job.labels.retain(|key, _| !job.claims.has_outlived_claim(key));
+        job.properties.retain(|key, _| !job.claims.has_outlived_claim(key));
         self.reconcile_attachments(id);
     }
 

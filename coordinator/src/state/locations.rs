@@ -95,7 +95,7 @@ impl Cluster {
 pub(super) fn digest(open: &v1::OpenCheckpoint, lsns: impl Iterator<Item = u64>) -> u64 {
     let captured = v1::OpenCheckpoint {
         initialized: open.initialized.clone(),
-        labels: open.labels.clone(),
+        properties: open.properties.clone(),
         task_queue: open.task_queue.clone(),
         claims: open.claims.clone(),
         consistency: open.consistency.clone(),

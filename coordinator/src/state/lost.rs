@@ -69,8 +69,8 @@ pub struct RollbackPlan {
     pub epoch_min: PrimaryEpoch,
     /// The shards to roll back, in ascending order.
     pub shards: Vec<ShardRecovery>,
-    /// The job's labels when the checkpoint started.
-    pub labels: BTreeMap<String, String>,
+    /// The job's properties when the checkpoint started.
+    pub properties: BTreeMap<String, String>,
     /// The dense variables that were initialized when the checkpoint started.
     pub initialized: Vec<VariableId>,
     /// The job's task queue when the checkpoint started.
@@ -177,16 +177,16 @@ impl State {
     ///
     /// Unfinished initializations are revoked, because some of their values may be lost. An open
     /// checkpoint is aborted, because it may contain rolled-back pushes. Once all shards have been
-    /// rolled back to this checkpoint, in one command or several, the labels and the task queue are
+    /// rolled back to this checkpoint, in one command or several, the properties and the task queue are
     /// rolled back too. A shard that was saved when its server stopped loses nothing, so it does
-    /// not count. The labels that name attachments are rolled back with shard 0 instead.
+    /// not count. The properties that name attachments are rolled back with shard 0 instead.
     pub(super) fn roll_back(&mut self, plan: RollbackPlan) -> Outcome {
         let RollbackPlan {
             job: id,
             from,
             epoch_min,
             shards,
-            labels,
+            properties,
             initialized,
             task_queue,
             instead_of,
@@ -259,10 +259,10 @@ impl State {
         let epochs = routes.iter().map(|(shard, route)| (*shard, route.epoch)).collect();
         job.view_mut().requests.add_rollback(Rollback { shards: epochs, ..from });
         if routes.contains_key(&ATTACHMENT_SHARD) {
-            job.roll_back_attachments(&labels);
+            job.roll_back_attachments(&properties);
         }
         if all {
-            job.roll_back_plain_labels(labels);
+            job.roll_back_plain_properties(properties);
         }
         if !is_lossless {
             Arc::make_mut(&mut job.claims).roll_back();

@@ -27,7 +27,7 @@ pub(super) const SESSION_BYTES: usize = 320;
 /// The name of an attachment in a view, with the session and version of an upload.
 pub(super) const ATTACHMENT_BYTES: usize = 128;
 const REQUEST_BYTES: usize = 320;
-const LABEL_BYTES: usize = 16;
+const PROPERTY_BYTES: usize = 16;
 /// Bytes of a rolled-back shard, in the rollback request and in the rollback progress.
 const ROLLBACK_SHARD_BYTES: usize = 30;
 const TASK_QUEUE_BYTES: usize = 528 + RUNS_MAX * size_of::<u64>();
@@ -40,9 +40,9 @@ const OFFSET_BYTES: usize = 18;
 /// Bytes of a worker's entry in the task queue, excluding its tasks.
 const HOLDER_BYTES: usize = 48;
 
-/// Returns an upper bound on the snapshot size of a label, in bytes.
-pub(super) fn label_bytes(key: &str, value: &str) -> usize {
-    key.len() + value.len() + LABEL_BYTES
+/// Returns an upper bound on the snapshot size of a property, in bytes.
+pub(super) fn property_bytes(key: &str, value: &str) -> usize {
+    key.len() + value.len() + PROPERTY_BYTES
 }
 
 /// Bytes of an evicted session's ID.
@@ -75,14 +75,14 @@ pub(super) fn saved_claims_bytes(claims: &Claims) -> usize {
 fn rollback_bytes(rollback: &Rollback) -> usize {
     let Rollback { uri, job, checkpoint, shards } = rollback;
     let texts = uri.len() + job.len() + checkpoint.len();
-    texts + LABEL_BYTES + shards.len() * ROLLBACK_SHARD_BYTES
+    texts + PROPERTY_BYTES + shards.len() * ROLLBACK_SHARD_BYTES
 }
 
 impl Job {
     fn bytes_max(&self) -> usize {
-        let AttachmentsInUse { labeled, saving, uploads } = &self.view.requests.attachments;
+        let AttachmentsInUse { referenced, saving, uploads } = &self.view.requests.attachments;
         JOB_BYTES
-            + (labeled.len() + saving.len() + uploads.len()) * ATTACHMENT_BYTES
+            + (referenced.len() + saving.len() + uploads.len()) * ATTACHMENT_BYTES
             + self.view.shards.len() * SHARD_BYTES
             + self.view.shards.iter().filter(|route| route.moving.is_some()).count() * MOVE_BYTES
             + self.view.variables.len() * VARIABLE_BYTES
@@ -101,7 +101,7 @@ impl Job {
             + (self.view.requests.eviction_reasons.values())
                 .map(|reason| 2 * EVICTED_BYTES + reason.len())
                 .sum::<usize>()
-            + self.labels.iter().map(|(key, value)| label_bytes(key, value)).sum::<usize>()
+            + self.properties.iter().map(|(key, value)| property_bytes(key, value)).sum::<usize>()
     }
 }
 

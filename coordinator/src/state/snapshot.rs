@@ -87,7 +87,7 @@ struct JobRecord {
     #[prost(message, optional, tag = "1")]
     view: Option<v1::JobView>,
     #[prost(btree_map = "string, string", tag = "2")]
-    labels: BTreeMap<String, String>,
+    properties: BTreeMap<String, String>,
     #[prost(message, repeated, tag = "3")]
     sessions: Vec<v1::SessionView>,
     #[prost(message, repeated, tag = "4")]
@@ -261,7 +261,7 @@ impl From<&Job> for JobRecord {
         JobRecord {
             view: Some(job.view.as_ref().into()),
             life: job.life.clone(),
-            labels: job.labels.clone(),
+            properties: job.properties.clone(),
             sessions: job.sessions.iter().map(session).collect(),
             dense: job.dense.iter().map(dense).collect(),
             checkpoints: Some(job.checkpoints.clone()),
@@ -289,7 +289,7 @@ impl TryFrom<JobRecord> for Job {
         Ok(Job {
             view: Arc::new(view),
             life: record.life,
-            labels: record.labels,
+            properties: record.properties,
             sessions: record.sessions.into_iter().map(session).collect(),
             dense: record.dense.into_iter().map(dense).collect(),
             checkpoints: record.checkpoints.unwrap_or_default(),

@@ -29,7 +29,7 @@ use crate::leader::balance;
 use crate::leader::capacity::ClusterHeadroom;
 use crate::leader::learners::{self, Limits};
 use crate::leader::liveness::Liveness;
-use crate::state::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
+use crate::state::command::{Command, InSyncChange, NewSession, PropertyChange, Registration};
 
 /// Returns the moves that the leader would commit for draining servers, without any load reports.
 fn evacuations(cluster: &Cluster, tried: &BTreeMap<(JobId, ShardId), ServerRef>) -> Vec<Placement> {
@@ -715,37 +715,37 @@ fn next_session_takes_over_unfinished_initialization() {
 }
 
 #[test]
-fn a_label_is_a_register_with_compare_and_swap() {
+fn a_property_is_a_register_with_compare_and_swap() {
     let (mut machine, _) = Machine::with_job(1, 1);
-    let mut label = |value: &str, expected: Option<&str>| {
-        let change = LabelChange {
+    let mut property = |value: &str, expected: Option<&str>| {
+        let change = PropertyChange {
             key: "owner".into(),
             value: value.into(),
             expected: expected.map(Into::into),
         };
-        match machine.apply(Command::LabelJob(JOB, change)) {
-            Ok(Reply::Labeled { changed, value }) => (changed, value),
+        match machine.apply(Command::SetProperty(JOB, change)) {
+            Ok(Reply::PropertySet { changed, value }) => (changed, value),
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(label("a", Some("")), (true, "a".into()));
-    assert_eq!(label("b", Some("")), (false, "a".into()));
-    assert_eq!(label("b", Some("a")), (true, "b".into()));
-    assert_eq!(label("", None), (true, String::new()));
-    assert_eq!(label("c", Some("")), (true, "c".into()));
+    assert_eq!(property("a", Some("")), (true, "a".into()));
+    assert_eq!(property("b", Some("")), (false, "a".into()));
+    assert_eq!(property("b", Some("a")), (true, "b".into()));
+    assert_eq!(property("", None), (true, String::new()));
+    assert_eq!(property("c", Some("")), (true, "c".into()));
 }
 
 #[test]
-fn label_size_is_limited_and_removal_frees_space() {
+fn property_size_is_limited_and_removal_frees_space() {
     let (mut machine, _) = Machine::with_job(1, 1);
-    let mut label = |number: usize, value: String| {
-        let key = format!("label/{number}");
-        machine.apply(Command::LabelJob(JOB, LabelChange { key, value, expected: None }))
+    let mut property = |number: usize, value: String| {
+        let key = format!("property/{number}");
+        machine.apply(Command::SetProperty(JOB, PropertyChange { key, value, expected: None }))
     };
-    let full = (0..256).find(|&number| label(number, "x".repeat(4096)).is_err());
+    let full = (0..256).find(|&number| property(number, "x".repeat(4096)).is_err());
     assert_eq!(full, Some(127));
-    assert!(label(0, String::new()).is_ok());
-    assert!(label(127, "x".repeat(4096)).is_ok());
+    assert!(property(0, String::new()).is_ok());
+    assert!(property(127, "x".repeat(4096)).is_ok());
 }
 
 #[test]

@@ -10,10 +10,14 @@ fn compact_often(config: &mut Config) {
     config.compact_entries = 16;
 }
 
-async fn label(group: &Group, job: u64, value: u64) {
-    let request =
-        v1::LabelJobRequest { job, key: "count".into(), value: value.to_string(), expected: None };
-    group.call(async |mut client| client.label_job(request.clone()).await).await.unwrap();
+async fn property(group: &Group, job: u64, value: u64) {
+    let request = v1::SetPropertyRequest {
+        job,
+        key: "count".into(),
+        value: value.to_string(),
+        expected: None,
+    };
+    group.call(async |mut client| client.set_property(request.clone()).await).await.unwrap();
 }
 
 /// Isolates leaders until `member` is elected, then reads the cluster state from it.
@@ -40,10 +44,10 @@ async fn lagging_member_catches_up_by_snapshot() {
     let away = group.ids().into_iter().find(|&id| id != leader).unwrap();
     group.stop(away).await.unwrap();
     for value in 0..100 {
-        label(&group, job.job, value).await;
+        property(&group, job.job, value).await;
     }
     group.restart(away).await;
-    label(&group, job.job, 100).await;
+    property(&group, job.job, 100).await;
     let snapshots = || {
         let files = std::fs::read_dir(group.data_dir(away)).map_err(|error| error.to_string())?;
         let names = files.map(|file| file.unwrap().file_name().to_string_lossy().into_owned());
@@ -55,13 +59,13 @@ async fn lagging_member_catches_up_by_snapshot() {
     eventually("a snapshot arrived", || async { snapshots() }).await;
     let others: Vec<u64> = group.ids().into_iter().filter(|&id| id != away).collect();
     let cluster = read_from(&group, away, &others).await;
-    assert_eq!(cluster.jobs[0].labels["count"], "100");
+    assert_eq!(cluster.jobs[0].properties["count"], "100");
     assert_eq!(cluster.jobs[0].view.as_ref(), Some(&job));
     // The member also recovers that state from its own disk.
     group.stop(away).await.unwrap();
     group.restart(away).await;
     let cluster = read_from(&group, away, &others).await;
-    assert_eq!(cluster.jobs[0].labels["count"], "100");
+    assert_eq!(cluster.jobs[0].properties["count"], "100");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,7 +78,7 @@ async fn five_members_tolerate_two_failures_and_a_full_restart() {
         let other = group.ids().into_iter().find(|&id| id != leader).unwrap();
         group.stop(leader).await.unwrap();
         group.stop(other).await.unwrap();
-        label(&group, job, round).await;
+        property(&group, job, round).await;
         group.restart(leader).await;
         group.restart(other).await;
     }
@@ -86,7 +90,7 @@ async fn five_members_tolerate_two_failures_and_a_full_restart() {
     }
     let leader = group.leader().await;
     let cluster = support::get_cluster(&group.client(leader)).await.unwrap();
-    assert_eq!(cluster.jobs[0].labels["count"], "1");
+    assert_eq!(cluster.jobs[0].properties["count"], "1");
     assert_eq!(cluster.members.len(), 5);
     assert_eq!(cluster.members.iter().filter(|member| member.leader).count(), 1);
 }

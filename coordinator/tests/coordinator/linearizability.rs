@@ -87,7 +87,7 @@ proptest! {
     }
 }
 
-/// A client that writes, swaps and reads labels through all members and records the responses.
+/// A client that writes, swaps and reads properties through all members and records the responses.
 struct Worker {
     number: u64,
     job: u64,
@@ -114,9 +114,12 @@ impl Worker {
             let invoked = self.now();
             let response = match choice / 64 % 3 {
                 0 => self.read(client, key).await.map(Effect::Read).map_err(|_| None),
-                1 => self.label(client, key, new, None).await.map_err(|_| Some(Effect::Write(new))),
+                1 => self
+                    .property(client, key, new, None)
+                    .await
+                    .map_err(|_| Some(Effect::Write(new))),
                 _ => {
-                    let swapped = self.label(client, key, new, Some(expected)).await;
+                    let swapped = self.property(client, key, new, Some(expected)).await;
                     swapped.map_err(|_| Some(Effect::Swap { expected, new }))
                 }
             };
@@ -146,11 +149,11 @@ impl Worker {
     async fn read(&self, client: Client, key: &str) -> Result<u64, Status> {
         let reading = tokio::time::timeout(REQUEST_TIMEOUT, get_cluster(&client));
         let cluster = reading.await.map_err(|_| Status::deadline_exceeded("timed out"))??;
-        let value = cluster.jobs[0].labels.get(key).map(String::as_str);
+        let value = cluster.jobs[0].properties.get(key).map(String::as_str);
         Ok(value.unwrap_or("0").parse().unwrap())
     }
 
-    async fn label(
+    async fn property(
         &self,
         mut client: Client,
         key: &str,
@@ -158,14 +161,14 @@ impl Worker {
         expected: Option<u64>,
     ) -> Result<Effect, Status> {
         let text = |value: u64| if value == 0 { String::new() } else { value.to_string() };
-        let request = v1::LabelJobRequest {
+        let request = v1::SetPropertyRequest {
             job: self.job,
             key: key.into(),
             value: text(new),
             expected: expected.map(text),
         };
-        let labelling = tokio::time::timeout(REQUEST_TIMEOUT, client.label_job(request));
-        let reply = labelling.await.map_err(|_| Status::deadline_exceeded("timed out"))??;
+        let setting = tokio::time::timeout(REQUEST_TIMEOUT, client.set_property(request));
+        let reply = setting.await.map_err(|_| Status::deadline_exceeded("timed out"))??;
         let reply = reply.into_inner();
         Ok(match expected {
             None => Effect::Write(new),
@@ -178,7 +181,7 @@ impl Worker {
     }
 }
 
-/// Concurrent clients that operate on the labels of one job.
+/// Concurrent clients that operate on the properties of one job.
 struct Load {
     answers: Arc<AtomicU64>,
     stop: CancellationToken,

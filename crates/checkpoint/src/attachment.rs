@@ -67,29 +67,29 @@ impl Repository {
         }
     }
 
-    /// Returns the labels of a checkpoint, without those that name a missing or damaged attachment.
+    /// Returns the properties of a checkpoint, without those that name a missing or damaged attachment.
     /// Older checkpoints share that file, so refusing this one would lose the weights of all.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub async fn restorable_labels(
+    pub async fn restorable_properties(
         &self,
         manifest: &Manifest,
     ) -> Result<BTreeMap<String, String>, Error> {
         let job = &manifest.job.name;
-        let mut labels = manifest.labels.clone();
-        for (label, value) in &manifest.labels {
+        let mut properties = manifest.properties.clone();
+        for (property, value) in &manifest.properties {
             let Some(name) = AttachmentName::parse(value) else { continue };
             match self.attachment(job, name).await {
                 Ok(_) => {}
                 Err(error) if error.is_damage() => {
-                    warn!(job, label, %error, "restoring without a damaged attachment");
-                    labels.remove(label);
+                    warn!(job, property, %error, "restoring without a damaged attachment");
+                    properties.remove(property);
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(labels)
+        Ok(properties)
     }
 
     /// Deletes the attachments that none of the job's `listed` checkpoints names. Leaves them to a

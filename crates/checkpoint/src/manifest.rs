@@ -27,14 +27,14 @@ use crate::name::{CheckpointName, shard_object};
 /// Maximum number of base checkpoints in a chain. A restore reads every one of them.
 pub const CHAIN_MAX: usize = 256;
 
-/// The key of the job label that names the validation whose model has the best score. Retention
-/// needs it. `downpour_model::labels` declares all labels.
-pub const BEST_LABEL: &str = "best-validation";
+/// The key of the job property that names the validation whose model has the best score. Retention
+/// needs it. `downpour_model::properties` declares all properties.
+pub const BEST_PROPERTY: &str = "best-validation";
 
-/// The key of the job label that says what the weights mean. A return to the best model keeps it.
-pub const DESCRIPTION_LABEL: &str = "features/0";
+/// The key of the job property that says what the weights mean. A return to the best model keeps it.
+pub const DESCRIPTION_PROPERTY: &str = "features/0";
 
-/// Returns the value of [`BEST_LABEL`] for a validation phase of the training data `data`.
+/// Returns the value of [`BEST_PROPERTY`] for a validation phase of the training data `data`.
 #[must_use]
 pub fn validation_id(data: &str, phase: u64) -> String {
     format!("{data}-{phase}")
@@ -57,8 +57,8 @@ pub struct Manifest {
     pub variables: Vec<Variable>,
     /// The dense variables that had been initialized.
     pub initialized: Vec<VariableId>,
-    /// The job's labels.
-    pub labels: BTreeMap<String, String>,
+    /// The job's properties.
+    pub properties: BTreeMap<String, String>,
     /// The job's warm start, initial rows and imports. Every finished part is in every shard.
     pub claims: Claims,
     /// The sessions that had ended.
@@ -133,7 +133,7 @@ struct ManifestJson {
     writer_epoch: u64,
     variables: Vec<v1::Variable>,
     initialized: Vec<u32>,
-    labels: BTreeMap<String, String>,
+    properties: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     claims: Vec<v1::ClaimRecord>,
     sessions: v1::ClosedSessions,
@@ -169,7 +169,7 @@ impl Manifest {
     pub fn best(&self) -> Option<CheckpointName> {
         let queue = self.task_queue.as_ref()?;
         let current = validation_id(&queue.plan().data, queue.validation().phase);
-        if self.labels.get(BEST_LABEL) == Some(&current) {
+        if self.properties.get(BEST_PROPERTY) == Some(&current) {
             return Some(self.checkpoint.clone());
         }
         let best = queue.validation().best.as_ref()?;
@@ -188,10 +188,10 @@ impl Manifest {
         CheckpointName::new(self.stream()?.quality.approved.as_ref()?.checkpoint.as_str()).ok()
     }
 
-    /// Returns the attachments that the labels name.
+    /// Returns the attachments that the properties name.
     #[must_use]
     pub fn attachments(&self) -> BTreeSet<AttachmentName> {
-        AttachmentName::among(self.labels.values())
+        AttachmentName::among(self.properties.values())
     }
 
     /// Serializes the manifest to its stored form.
@@ -218,7 +218,7 @@ impl Manifest {
             writer_epoch: self.writer_epoch,
             variables: self.variables.iter().map(Into::into).collect(),
             initialized: self.initialized.iter().map(|variable| variable.0).collect(),
-            labels: self.labels.clone(),
+            properties: self.properties.clone(),
             claims: claim_records(&self.claims),
             sessions: (&self.sessions).into(),
             chain: self.chain.iter().map(ToString::to_string).collect(),
@@ -284,7 +284,7 @@ impl Manifest {
             writer_epoch: text.writer_epoch,
             variables,
             initialized: text.initialized.into_iter().map(VariableId).collect(),
-            labels: text.labels,
+            properties: text.properties,
             claims: claims(&text.claims)?.without_claimants(),
             sessions: text.sessions.try_into()?,
             chain,

@@ -1,12 +1,12 @@
-//! This process's connection to a job: the cluster, the session, labels and claims.
+//! This process's connection to a job: the cluster, the session, properties and claims.
 //!
 //! Every other part of a [`Job`](crate::Job) reaches the cluster through a [`Connection`].
 
 mod claims;
 mod cluster;
 mod in_flight;
-pub(crate) mod labels;
 mod network;
+pub(crate) mod properties;
 mod sessions;
 pub(crate) mod status;
 

@@ -12,7 +12,7 @@
 //! - [`batch`]: key deduplication, pooling, and the gradient of pooling.
 //! - [`metrics`]: AUC, log loss, ranking metrics and evaluation reports.
 //! - [`events`] and `warnings`: what a worker reports while it trains.
-//! - `connection`: the cluster, this process's session in a job, labels and claims.
+//! - `connection`: the cluster, this process's session in a job, properties and claims.
 //! - `asynchrony`: staleness, and the rules that correct stale gradients.
 //! - `variables`: tables, dense variables and their optimizers.
 //! - `records`: what a job stores about its model and its data.

@@ -1,4 +1,4 @@
-//! The records that a job stores beside its variables, in the labels of [`downpour_model::labels`].
+//! The records that a job stores beside its variables, in the properties of [`downpour_model::properties`].
 //!
 //! Each record has one type here that reads and changes it.
 

@@ -230,7 +230,7 @@ impl Client {
         )
     }
 
-    /// Returns the run of the job with this name and these labels, if it has one on this server.
+    /// Returns the run of the job with this name and these properties, if it has one on this server.
     /// A job that was restored under another name does not have the run of the original.
     ///
     /// # Errors
@@ -238,11 +238,11 @@ impl Client {
     pub fn run_of_job<'a>(
         &'a self,
         job: &'a str,
-        labels: &'a BTreeMap<String, String>,
+        properties: &'a BTreeMap<String, String>,
     ) -> BoxFuture<'a, Result<Option<Run>>> {
         Box::pin(async move {
             let is_own = |run: &Run| run.tags.get(JOB_TAG).is_none_or(|name| name == job);
-            let Some(RunLink { key, run }) = RunLink::of(labels) else { return Ok(None) };
+            let Some(RunLink { key, run }) = RunLink::of(properties) else { return Ok(None) };
             if let Some(id) = run
                 && let Some(run) = self.run(&id).await?.filter(is_own)
             {

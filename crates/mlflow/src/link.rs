@@ -1,10 +1,10 @@
-//! The label that leads from a job and its checkpoints to their MLflow run.
+//! The property that leads from a job and its checkpoints to their MLflow run.
 
-use downpour_model::labels::{Label, LabelMap};
+use downpour_model::properties::{Property, PropertyMap};
 use serde::{Deserialize, Serialize};
 
-/// The label of a job that is tracked.
-pub static RUN_LINK: Label<RunLink> = Label::json("mlflow");
+/// The property of a job that is tracked.
+pub static RUN_LINK: Property<RunLink> = Property::json("mlflow");
 
 /// Identifies the MLflow run of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,9 +17,9 @@ pub struct RunLink {
 }
 
 impl RunLink {
-    /// Returns the link in the labels of a job or checkpoint. One that cannot be read is ignored,
+    /// Returns the link in the properties of a job or checkpoint. One that cannot be read is ignored,
     /// so that a worker replaces it.
-    pub fn of(labels: &impl LabelMap) -> Option<Self> {
-        RUN_LINK.get(labels).ok().flatten()
+    pub fn of(properties: &impl PropertyMap) -> Option<Self> {
+        RUN_LINK.get(properties).ok().flatten()
     }
 }

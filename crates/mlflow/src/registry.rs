@@ -133,10 +133,11 @@ impl Registry {
     /// Fails if a request fails, or if the experiment's artifact location is not supported.
     pub fn origin<'a>(&'a self, manifest: &'a Manifest) -> BoxFuture<'a, Result<Origin>> {
         Box::pin(async move {
-            let origin = match self.client.run_of_job(&manifest.job.name, &manifest.labels).await? {
-                Some(run) => Origin { experiment: run.experiment, run: Some(run.id) },
-                None => Origin { experiment: self.client.experiment().await?, run: None },
-            };
+            let origin =
+                match self.client.run_of_job(&manifest.job.name, &manifest.properties).await? {
+                    Some(run) => Origin { experiment: run.experiment, run: Some(run.id) },
+                    None => Origin { experiment: self.client.experiment().await?, run: None },
+                };
             let query = [("experiment_id", origin.experiment.as_str())];
             let found = self.client.get("experiments/get", &query).await?;
             self.client.check_artifact_root(text(&found["experiment"], "artifact_location")?)?;

@@ -3,7 +3,7 @@
 //! - [`ModelSpec`] describes what a job's weights mean: the schema of the inputs, and the network.
 //! - [`signature`] says what the model's outputs are, and which side each column describes.
 //! - [`graph`] describes a dense network for scoring, and how to feed it.
-//! - [`labels`] declares the facts that a job stores beside its variables, each with a type.
+//! - [`properties`] declares the facts that a job stores beside its variables, each with a type.
 //! - [`training_data`] is what a job records about its data.
 //! - [`claims`] tells whether a warm start or an import has left a model incomplete.
 //! - [`export`] reads exports, for both scoring and warm starts.
@@ -16,7 +16,7 @@ pub mod compare;
 pub mod describe;
 pub mod export;
 pub mod graph;
-pub mod labels;
+pub mod properties;
 pub mod signature;
 mod spec;
 pub mod training_data;
@@ -31,7 +31,7 @@ pub enum Error {
     /// The model is damaged, incomplete or from another version of Downpour.
     #[error("{object}: {problem}")]
     Invalid {
-        /// The label, export or file.
+        /// The property, export or file.
         object: String,
         /// What is wrong, and how to fix it.
         problem: String,

@@ -9,7 +9,7 @@ const PHASES_MAX: usize = 64;
 /// Maximum length of [`TrainingData::paths`] as JSON, for the same reason.
 const PATHS_BYTES_MAX: usize = 32 << 10;
 
-/// The value of [`TRAINING_DATA`](crate::labels::TRAINING_DATA).
+/// The value of [`TRAINING_DATA`](crate::properties::TRAINING_DATA).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrainingData {
@@ -59,7 +59,7 @@ impl TrainingData {
     }
 }
 
-/// The value of [`RUN_FILES`](crate::labels::RUN_FILES).
+/// The value of [`RUN_FILES`](crate::properties::RUN_FILES).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileIds(BTreeSet<u64>);
 

@@ -27,7 +27,7 @@ use downpour_model::claims::require_finished;
 use downpour_model::export::{
     Export, FEATURES_FILE, Features, FileInfo, FrozenBy, Onnx, TableInfo, columns,
 };
-use downpour_model::labels::{DESCRIPTION, GRAPH, INVENTORY, LIST_FEATURES, TRAINING_DATA};
+use downpour_model::properties::{DESCRIPTION, GRAPH, INVENTORY, LIST_FEATURES, TRAINING_DATA};
 use downpour_model::signature::Signature;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -170,10 +170,10 @@ async fn write_to(
     mut options: Options,
 ) -> Result<Summary> {
     require_finished(&format!("checkpoint {}", manifest.checkpoint), &manifest.claims)?;
-    // Invalid labels should fail before the slow part.
-    let model = DESCRIPTION.get(&manifest.labels)?.unwrap_or_default();
-    let trained_on = TRAINING_DATA.get(&manifest.labels)?.and_then(|data| data.paths);
-    let mut single_valued = LIST_FEATURES.get(&manifest.labels)?.unwrap_or_default();
+    // Invalid properties should fail before the slow part.
+    let model = DESCRIPTION.get(&manifest.properties)?.unwrap_or_default();
+    let trained_on = TRAINING_DATA.get(&manifest.properties)?.and_then(|data| data.paths);
+    let mut single_valued = LIST_FEATURES.get(&manifest.properties)?.unwrap_or_default();
     single_valued.retain(|_, is_list| !*is_list);
     let mut warnings = Vec::new();
     if options.weights_only {
@@ -285,7 +285,7 @@ pub async fn stored_graph(repository: &Repository, manifest: &Manifest) -> Resul
     if let Some(content) = GRAPH.saved_content(repository, manifest).await? {
         return Ok(Some(GRAPH.decode(&content)?));
     }
-    let Some(model) = DESCRIPTION.get(&manifest.labels)? else { return Ok(None) };
+    let Some(model) = DESCRIPTION.get(&manifest.properties)? else { return Ok(None) };
     let shapes = manifest.variables.iter().filter_map(|variable| match &variable.spec.shape {
         Shape::Dense(dense) => Some((variable.spec.name.clone(), dense.shape.clone())),
         Shape::Table(_) => None,

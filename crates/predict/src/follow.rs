@@ -19,7 +19,7 @@ use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::item_set;
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_model::claims::require_finished;
-use downpour_model::labels::GRAPH;
+use downpour_model::properties::GRAPH;
 
 use crate::export::{self, Options};
 use crate::ids::IdNetwork;
@@ -363,7 +363,8 @@ impl Follower {
             (options.rows, options.unseen) = (shared.features.row_type, shared.features.unseen);
             // A Python model's network may be in the export only. Another life may have a different
             // network with the same shapes.
-            let fits = shared.features.life == target.life && !GRAPH.is_withdrawn(&target.labels);
+            let fits =
+                shared.features.life == target.life && !GRAPH.is_withdrawn(&target.properties);
             let own = || fits.then(|| shared.graph.clone());
             options.graph = options.graph.or_else(own);
         }
@@ -402,7 +403,7 @@ fn are_consecutive(chain: &[Manifest]) -> bool {
             new.files.iter().map(|file| Some(file.newer_than).filter(|&lsn| lsn != Lsn::ZERO));
         starts.eq(old.files.iter().map(|file| Some(file.lsn)))
             && old.variables.iter().map(layout).eq(new.variables.iter().map(layout))
-            && GRAPH.label().text(&old.labels) == GRAPH.label().text(&new.labels)
+            && GRAPH.property().text(&old.properties) == GRAPH.property().text(&new.properties)
     })
 }
 

@@ -22,7 +22,7 @@ use downpour_core::model::optimizer::Sgd;
 use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
 use downpour_data::{Salt, Schema};
 use downpour_model::ModelSpec;
-use downpour_model::labels::{DESCRIPTION, GRAPH};
+use downpour_model::properties::{DESCRIPTION, GRAPH};
 use downpour_proto::convert::attachment::name_of;
 use downpour_proto::v1::{self, snapshot_chunk::Chunk};
 use serde_json::json;
@@ -112,9 +112,9 @@ impl TinyJob {
         let attachment = name_of(&network);
         let saved = self.repository.save_attachment(JOB, attachment, &[network.into()]).await;
         saved.expect("the attachment is written");
-        let labels = [
+        let properties = [
             (DESCRIPTION.key().into(), DESCRIPTION.print(Some(&model))),
-            (GRAPH.label().key().into(), attachment.to_string()),
+            (GRAPH.property().key().into(), attachment.to_string()),
         ];
         let manifest = Manifest {
             life: String::new(),
@@ -124,7 +124,7 @@ impl TinyJob {
             job: JobSpec { name: JOB.into(), shards: 1, replicas: 1, min_in_sync: 1, seed: 7 },
             variables: variables(),
             initialized: vec![VariableId(3)],
-            labels: BTreeMap::from(labels),
+            properties: BTreeMap::from(properties),
             claims: Default::default(),
             sessions: Default::default(),
             chain: base.map_or_else(Vec::new, |base| [base.chain, vec![base.checkpoint]].concat()),

@@ -73,7 +73,7 @@ impl From<&AttachmentsInUse> for v1::AttachmentsInUse {
             version,
         });
         Self {
-            labeled: used.labeled.iter().map(ToString::to_string).collect(),
+            referenced: used.referenced.iter().map(ToString::to_string).collect(),
             saving: used.saving.iter().map(ToString::to_string).collect(),
             uploads: uploads.collect(),
         }
@@ -88,7 +88,11 @@ impl TryFrom<v1::AttachmentsInUse> for AttachmentsInUse {
             Ok(((SessionId(upload.session), parse_name(&upload.name)?), upload.version))
         });
         Ok(Self {
-            labeled: used.labeled.iter().map(|name| parse_name(name)).collect::<Result<_, _>>()?,
+            referenced: used
+                .referenced
+                .iter()
+                .map(|name| parse_name(name))
+                .collect::<Result<_, _>>()?,
             saving: used.saving.iter().map(|name| parse_name(name)).collect::<Result<_, _>>()?,
             uploads: uploads.collect::<Result<_, Invalid>>()?,
         })

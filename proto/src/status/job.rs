@@ -46,8 +46,8 @@ pub struct Job {
     pub rows: u64,
     /// Size of those rows and the dense values, in bytes.
     pub bytes: u64,
-    /// The labels that workers and operators have set.
-    pub labels: BTreeMap<String, String>,
+    /// The properties that workers and operators have set.
+    pub properties: BTreeMap<String, String>,
     /// The tables and dense tensors.
     pub variables: Vec<Variable>,
     /// Progress through the data, if the job has a task queue.
@@ -150,7 +150,7 @@ impl Job {
             sessions: status.sessions.len() as u64,
             rows: own.iter().map(|shard| shard.rows).sum(),
             bytes: own.iter().map(|shard| shard.bytes).sum(),
-            labels: status.labels.clone().into_iter().collect(),
+            properties: status.properties.clone().into_iter().collect(),
             variables: view.variables.iter().filter_map(Variable::new).collect(),
             data: status.task_queue.as_ref().and_then(DataProgress::new),
             stream: status.task_queue.as_ref().and_then(Stream::new),

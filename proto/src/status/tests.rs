@@ -138,7 +138,7 @@ fn response() -> v1::GetClusterResponse {
         nodes: vec![node(2, "ps-1", true), node(3, "ps-2", false), node(1, "ps-0", true)],
         jobs: vec![v1::JobStatus {
             view: Some(view),
-            labels: [("owner".to_owned(), "ads".to_owned())].into(),
+            properties: [("owner".to_owned(), "ads".to_owned())].into(),
             sessions: vec![session],
             reports: vec![report(0, 10), report(1, 20)],
             task_queue: Some(task_queue),
@@ -185,7 +185,7 @@ fn cluster_json_is_stable() {
                 "name": "ctr", "job": 1, "shards": 3, "replicas": 2, "min_in_sync": 1, "seed": 7,
                 "version": 9, "paused": false, "consistency": "hybrid(1), item ssp(4)",
                 "stale_clocks": 1.5, "stale_records": 4.0, "lost_shards": 1, "short_shards": 1, "sessions": 1, "rows": 30,
-                "bytes": 3000, "labels": {"owner": "ads"},
+                "bytes": 3000, "properties": {"owner": "ads"},
                 "variables": [{
                     "id": 1, "name": "item", "kind": "table", "shape": [16], "group": "g",
                     "optimizer": "adam(lr 0.001)",

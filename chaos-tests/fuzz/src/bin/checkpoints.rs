@@ -129,7 +129,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![[manifest.to_string().into(), parts(&shard)].concat(), stored];
     // A short manifest with the fields that the fixture lacks.
     manifest["variables"] = serde_json::json!([job::variables(1)[0]]);
-    manifest["labels"] = serde_json::json!({ "best-validation": "d-1" });
+    manifest["properties"] = serde_json::json!({ "best-validation": "d-1" });
     manifest["chain"] = serde_json::json!(["20261226T044239-281-f7afce68"]);
     manifest["task_queue"]["holders"] = serde_json::json!([{ "session": 1, "sequence": 1, "started": [{ "first": 19, "last": 19 }] }]);
     manifest["task_queue"]["validation"] = serde_json::json!({

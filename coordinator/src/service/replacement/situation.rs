@@ -136,7 +136,7 @@ impl<'a> Situation<'a> {
             fresh_start: job.fresh_start.as_ref(),
             is_blank: restore.is_none()
                 && job.fresh_start.is_none()
-                && job.labels.is_empty()
+                && job.properties.is_empty()
                 && job.claims.iter().next().is_none()
                 && job.view.variables.is_empty(),
             is_best_due: self.cluster.is_best_due(job.view.job),

@@ -24,7 +24,7 @@ pub struct RestoreJob {
     #[prost(uint32, repeated, tag = "3")]
     pub initialized: Vec<u32>,
     #[prost(btree_map = "string, string", tag = "4")]
-    pub labels: BTreeMap<String, String>,
+    pub properties: BTreeMap<String, String>,
     /// Sessions with IDs up to this value are closed.
     #[prost(uint64, tag = "5")]
     pub high_water: u64,
@@ -58,7 +58,7 @@ pub struct JobRestore {
     pub spec: JobSpec,
     pub variables: Vec<Variable>,
     pub initialized: Vec<VariableId>,
-    pub labels: BTreeMap<String, String>,
+    pub properties: BTreeMap<String, String>,
     pub high_water: u64,
     pub request: RestoreSpec,
     pub replace: bool,
@@ -80,7 +80,7 @@ impl TryFrom<RestoreJob> for JobRestore {
             spec,
             variables,
             initialized,
-            labels,
+            properties,
             high_water,
             request,
             replace,
@@ -110,7 +110,7 @@ impl TryFrom<RestoreJob> for JobRestore {
             spec: spec.ok_or_else(missing("spec"))?.try_into()?,
             variables,
             initialized: initialized.into_iter().map(VariableId).collect(),
-            labels,
+            properties,
             high_water,
             request,
             replace,

@@ -24,13 +24,13 @@ fn invalid_command_is_rejected_with_its_field_name() {
     assert_eq!(field(register("ps-0", ":1", "a")), "address");
     assert_eq!(field(register("ps-0", "127.0.0.1:1", "")), "request_id");
     assert_eq!(field(Body::DeleteJob(v1::DeleteJobRequest::default())), "job");
-    let long = "x".repeat(LABEL_VALUE_BYTES_MAX + 1);
-    let label = |value, expected| {
+    let long = "x".repeat(PROPERTY_VALUE_BYTES_MAX + 1);
+    let property = |value, expected| {
         let key = "k".into();
-        Body::LabelJob(v1::LabelJobRequest { job: 1, key, value, expected })
+        Body::SetProperty(v1::SetPropertyRequest { job: 1, key, value, expected })
     };
-    assert_eq!(field(label(long, None)), "value");
-    assert_eq!(field(label("v".into(), Some("x".repeat(COMMAND_BYTES_MAX)))), "request");
+    assert_eq!(field(property(long, None)), "value");
+    assert_eq!(field(property("v".into(), Some("x".repeat(COMMAND_BYTES_MAX)))), "request");
     let many = vec![v1::VariableSpec::default(); VARIABLES_MAX as usize + 1];
     let define = v1::DefineVariablesRequest { job: 1, session: 1, variables: many };
     assert_eq!(field(Body::DefineVariables(define)), "variables");

@@ -11,7 +11,7 @@ const OLD: AttachmentName = AttachmentName { sha256: [1; 32], bytes: 1 };
 const NEW: AttachmentName = AttachmentName { sha256: [2; 32], bytes: 1 };
 const UNFINISHED: AttachmentName = AttachmentName { sha256: [3; 32], bytes: 1 };
 
-/// Returns the upload that is due, or `None` if the label was set.
+/// Returns the upload that is due, or `None` if the property was set.
 fn attach(
     machine: &mut Machine,
     session: SessionId,
@@ -36,7 +36,7 @@ fn used(machine: &Machine) -> &AttachmentsInUse {
 }
 
 #[test]
-fn attachment_stays_for_a_label_a_checkpoint_or_an_upload() {
+fn attachment_stays_for_a_property_a_checkpoint_or_an_upload() {
     let (mut machine, _) = Machine::with_job(2, 1);
     let kept = |machine: &Machine| [OLD, NEW, UNFINISHED].map(|name| used(machine).contains(name));
     let session = machine.open(JOB);
@@ -55,7 +55,7 @@ fn attachment_stays_for_a_label_a_checkpoint_or_an_upload() {
 }
 
 #[test]
-fn rollback_restores_attachment_labels_and_voids_uploads() {
+fn rollback_restores_attachment_properties_and_voids_uploads() {
     let (mut machine, _) = Machine::with_job(2, 1);
     let session = machine.open(JOB);
     upload(&mut machine, session, OLD);
@@ -65,11 +65,11 @@ fn rollback_restores_attachment_labels_and_voids_uploads() {
     upload(&mut machine, session, NEW);
     let began = attach(&mut machine, session, UNFINISHED, None);
     let Command::Rollback(mut plan) = machine.lose() else { panic!() };
-    plan.labels.insert("graph".into(), OLD.to_string());
+    plan.properties.insert("graph".into(), OLD.to_string());
     machine.apply(Command::Rollback(plan)).unwrap();
     // The second request repeats one whose response was lost.
     for _ in 0..2 {
         assert!(attach(&mut machine, session, UNFINISHED, began) > began);
     }
-    assert_eq!(used(&machine).labeled, [OLD].into());
+    assert_eq!(used(&machine).referenced, [OLD].into());
 }

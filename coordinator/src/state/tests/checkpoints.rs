@@ -132,7 +132,7 @@ pub(super) fn restore_command(name: &str, replace: bool) -> Command {
         spec: job_spec(name, 1, 2),
         variables: vec![Variable { id: VariableId(1), spec, history: Default::default() }],
         initialized: vec![VariableId(1)],
-        labels: [("k".into(), "v".into())].into(),
+        properties: [("k".into(), "v".into())].into(),
         high_water: 40,
         request,
         replace,
@@ -237,22 +237,22 @@ fn checkpoint_captures_job_metadata_at_its_start() {
     let both = Command::DefineVariables(JOB, session, vec![spec("a"), spec("b")]);
     assert!(matches!(machine.apply(both), Ok(Reply::Defined { .. })));
     machine.apply_ok(Command::MarkInitialized(JOB, session, vec![VariableId(1)]));
-    let label = |value: &str| {
+    let property = |value: &str| {
         let key = "done".into();
         let value = value.into();
-        Command::LabelJob(JOB, LabelChange { key, value, expected: None })
+        Command::SetProperty(JOB, PropertyChange { key, value, expected: None })
     };
-    assert!(machine.apply(label("1 of 2")).is_ok());
+    assert!(machine.apply(property("1 of 2")).is_ok());
     let mode = |consistency| Command::SetConsistency(JOB, ConsistencyChange::All(consistency));
     assert!(machine.apply(mode(Consistency::hybrid(2))).is_ok());
     machine.apply_ok(start("a"));
     assert!(machine.apply(mode(Consistency::default())).is_ok());
     machine.apply_ok(Command::MarkInitialized(JOB, session, vec![VariableId(2)]));
-    assert!(machine.apply(label("2 of 2")).is_ok());
+    assert!(machine.apply(property("2 of 2")).is_ok());
     machine.apply_ok(saved("a", 1, 9));
     let manifest = machine.job().manifest().unwrap();
     assert_eq!(manifest.initialized, [VariableId(1)]);
-    assert_eq!(manifest.labels["done"], "1 of 2");
+    assert_eq!(manifest.properties["done"], "1 of 2");
     assert_eq!(manifest.consistency, Consistency::hybrid(2));
 }
 

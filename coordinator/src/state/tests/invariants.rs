@@ -17,7 +17,7 @@ use super::super::moves::{self, Placement, PlacementAction};
 use super::super::{Cluster, Job, Outcome, Reply, ServerStatus, State};
 use super::{Machine, evacuations, job_spec, planned_learners, registration, server, table};
 use crate::state::command::saving::{CheckpointEnd, CheckpointStart};
-use crate::state::command::{Command, InSyncChange, LabelChange, NewSession, Registration};
+use crate::state::command::{Command, InSyncChange, NewSession, PropertyChange, Registration};
 
 /// The next action to try. Its indices select among the objects that exist at that point.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ enum Step {
         name: u8,
         dim: u32,
     },
-    Label {
+    Property {
         job: Index,
         value: u8,
         expected: Option<u8>,
@@ -108,7 +108,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (index(), index(), 0u8..4, 1u32..3)
             .prop_map(|(job, session, name, dim)| Step::Define { job, session, name, dim }),
         2 => (index(), 0u8..3, any::<Option<u8>>())
-            .prop_map(|(job, value, expected)| Step::Label { job, value, expected }),
+            .prop_map(|(job, value, expected)| Step::Property { job, value, expected }),
         2 => (index(), 0u8..20).prop_map(|(job, request)| Step::Open { job, request }),
         2 => (index(), index()).prop_map(|(job, session)| Step::Close { job, session }),
         1 => (index(), any::<bool>()).prop_map(|(job, paused)| Step::Pause(job, paused)),
@@ -223,11 +223,11 @@ fn command(cluster: &Cluster, step: Step) -> Command {
             let session = any_session(cluster, job, &session);
             Command::DefineVariables(job, session, vec![table(&format!("table-{name}"), dim)])
         }
-        Step::Label { job, value, expected } => {
+        Step::Property { job, value, expected } => {
             let key = "key".into();
             let value = value.to_string();
             let expected = expected.map(|value| (value % 3).to_string());
-            Command::LabelJob(any_job(cluster, &job), LabelChange { key, value, expected })
+            Command::SetProperty(any_job(cluster, &job), PropertyChange { key, value, expected })
         }
         Step::Open { job, request } => {
             let opening = NewSession {

@@ -20,7 +20,7 @@ fn rollback(epoch_min: u64, shards: Vec<ShardRecovery>) -> Command {
         checkpoint: A.into(),
         shards: [].into(),
     };
-    let labels = [("position".to_owned(), "7".to_owned())].into();
+    let properties = [("position".to_owned(), "7".to_owned())].into();
     let epoch_min = PrimaryEpoch(epoch_min);
     let initialized = Vec::new();
     let task_queue = None;
@@ -30,7 +30,7 @@ fn rollback(epoch_min: u64, shards: Vec<ShardRecovery>) -> Command {
         from,
         epoch_min,
         shards,
-        labels,
+        properties,
         initialized,
         task_queue,
         instead_of: None,
@@ -110,7 +110,7 @@ fn lost_shard_restarts_elsewhere_in_a_higher_epoch() {
     assert_eq!(route.in_sync, [recoveries[0].server], "the primary is the only replica");
     assert_eq!(job.view.requests.rollback_epoch(ShardId(0)), Some(PrimaryEpoch(5)));
     assert_eq!(job.view.requests.restore_of(ShardId(0)).unwrap().checkpoint, A);
-    assert_eq!(job.labels["position"], "7", "a full rollback restores the labels");
+    assert_eq!(job.properties["position"], "7", "a full rollback restores the properties");
     assert!(
         job.view.requests.checkpoint.is_none(),
         "the open checkpoint may contain rolled-back pushes"

@@ -160,7 +160,7 @@ fn rollback_and_restore_reset_tasks_to_the_checkpoint() {
         from: Rollback { uri, job, checkpoint, shards: BTreeMap::new() },
         epoch_min: PrimaryEpoch(5),
         shards,
-        labels: BTreeMap::new(),
+        properties: BTreeMap::new(),
         initialized: Vec::new(),
         task_queue: Some(captured.clone()),
     };
@@ -221,7 +221,7 @@ fn tasks_roll_back_only_once_all_shards_have_rolled_back() {
             from,
             epoch_min: PrimaryEpoch(5),
             shards: place(machine.state.cluster(), &lost),
-            labels: BTreeMap::new(),
+            properties: BTreeMap::new(),
             initialized: Vec::new(),
             task_queue: Some(captured.clone()),
         };

@@ -108,7 +108,7 @@ async fn retention_counts_only_whole_models_of_the_history() {
     let new = location.ownership("a", Takeover::Restore(name(2))).await;
     location.save(&new, &[4, 5]).await;
     let mut unfinished = location.repository.manifest(JOB, &name(5)).await.unwrap();
-    unfinished.labels.insert("imports".into(), r#"{"t":null}"#.into());
+    unfinished.properties.insert("imports".into(), r#"{"t":null}"#.into());
     location.overwrite(5, &unfinished.to_json());
     let plan = location.repository.plan_retention(JOB, 2, &[], Some(&name(5))).await.unwrap();
     assert_eq!(plan.kept, [2, 4, 5].map(name));

@@ -293,34 +293,34 @@ impl Coordinators {
         .map(drop)
     }
 
-    /// Sets a job label, or removes it if `value` is empty. If `expected` is given, this is a
-    /// compare-and-set. Returns whether the label changed, and its current value.
+    /// Sets a job property, or removes it if `value` is empty. If `expected` is given, this is a
+    /// compare-and-set. Returns whether the property changed, and its current value.
     ///
     /// # Errors
     /// See [`Coordinators::call`].
-    pub async fn label_job(
+    pub async fn set_property(
         &self,
         job: JobId,
         key: &str,
         value: &str,
         expected: Option<&str>,
     ) -> Result<(bool, String), Error> {
-        let request = v1::LabelJobRequest {
+        let request = v1::SetPropertyRequest {
             job: job.0,
             key: key.into(),
             value: value.into(),
             expected: expected.map(Into::into),
         };
         let reply = self
-            .call("label job", |mut member| {
+            .call("property job", |mut member| {
                 let request = request.clone();
-                async move { member.label_job(request).await }
+                async move { member.set_property(request).await }
             })
             .await?;
         Ok((reply.changed, reply.value))
     }
 
-    /// Makes a label name an attachment, or else returns the upload that this requires.
+    /// Makes a property name an attachment, or else returns the upload that this requires.
     pub(crate) async fn attach(&self, request: &v1::AttachRequest) -> Result<Option<u64>, Error> {
         let reply = self.call("attach", |mut member| {
             let request = request.clone();

@@ -1,6 +1,6 @@
 //! Attachments: immutable bytes that belong to a job (docs/internals/protocol.md 8.14).
 //!
-//! A label names an attachment by having its name as the value. The coordinators keep only names,
+//! A property names an attachment by having its name as the value. The coordinators keep only names,
 //! and one shard keeps the bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +37,7 @@ impl AttachmentName {
         (name.to_string() == text).then_some(name)
     }
 
-    /// Returns the names among the values of labels.
+    /// Returns the names among the values of properties.
     pub fn among<'a>(values: impl IntoIterator<Item = &'a String>) -> BTreeSet<Self> {
         values.into_iter().filter_map(|value| Self::parse(value)).collect()
     }
@@ -67,9 +67,9 @@ impl fmt::Display for AttachmentName {
 /// The attachments that a job uses. Its servers free all others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttachmentsInUse {
-    /// Those that the job's labels name.
-    pub labeled: BTreeSet<AttachmentName>,
-    /// Those that the labels of the checkpoint in progress name.
+    /// Those that the job's properties name.
+    pub referenced: BTreeSet<AttachmentName>,
+    /// Those that the properties of the checkpoint in progress name.
     pub saving: BTreeSet<AttachmentName>,
     /// Those that sessions are writing, each with the view version at which the upload began.
     pub uploads: BTreeMap<(SessionId, AttachmentName), u64>,
@@ -79,7 +79,7 @@ impl AttachmentsInUse {
     /// Returns true if every in-sync replica is known to have all of the attachment.
     #[must_use]
     pub fn is_stored(&self, name: AttachmentName) -> bool {
-        self.labeled.contains(&name) || self.saving.contains(&name)
+        self.referenced.contains(&name) || self.saving.contains(&name)
     }
 
     /// Returns true if the servers must keep what they have of the attachment.

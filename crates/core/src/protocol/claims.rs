@@ -34,7 +34,7 @@ pub enum Work {
     /// this claim instead of finishing it.
     Inventory,
     /// Scoring the parts of a dataset. The claim exists only while a session takes part in it, and
-    /// so do the [labels](Work::result_label) with the results.
+    /// so do the [properties](Work::result_property) with the results.
     Evaluation(u64),
     /// Giving the user this warning, which one session gives for all.
     Warning(String),
@@ -50,9 +50,9 @@ impl Work {
         matches!(self, Work::WarmStart | Work::InitialRows(_) | Work::Import(_))
     }
 
-    /// Returns the key of the label that has the result of a part.
+    /// Returns the key of the property that has the result of a part.
     #[must_use]
-    pub fn result_label(&self, part: u32) -> String {
+    pub fn result_property(&self, part: u32) -> String {
         format!("{self}/{part}")
     }
 
@@ -352,10 +352,10 @@ impl Claims {
         }
     }
 
-    /// Returns true for the label of a result whose evaluation has ended.
+    /// Returns true for the property of a result whose evaluation has ended.
     #[must_use]
-    pub fn has_outlived_claim(&self, label: &str) -> bool {
-        let work = label.rsplit_once('/').and_then(|(work, _)| work.parse::<Work>().ok());
+    pub fn has_outlived_claim(&self, property: &str) -> bool {
+        let work = property.rsplit_once('/').and_then(|(work, _)| work.parse::<Work>().ok());
         work.is_some_and(|work| work.is_evaluation() && self.get(&work).is_none())
     }
 

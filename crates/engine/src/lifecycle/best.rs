@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use downpour_checkpoint::manifest::validation_id;
 use downpour_core::setting::Setting;
-use downpour_model::labels::{BEST_VALIDATION, LAST_IMPORT};
+use downpour_model::properties::{BEST_VALIDATION, LAST_IMPORT};
 use downpour_proto::v1;
 
 use super::{Checkpointer, Checkpoints, checkpoints, replacement};
@@ -100,14 +100,14 @@ impl BestModel {
 
     /// Returns a value that changes with every import. A best model from before it lacks the rows.
     pub(crate) fn last_import(&self) -> Result<Option<u64>> {
-        self.connection().labels().despite_stop().get(LAST_IMPORT)
+        self.connection().properties().despite_stop().get(LAST_IMPORT)
     }
 
     /// Saves the current model as the best, which the validation of this phase has found it to be.
     pub(crate) fn replace(&self, phase: u64) -> Result<v1::BestCheckpoint> {
-        // The label marks every checkpoint that starts during this phase.
+        // The property marks every checkpoint that starts during this phase.
         let validation = validation_id(&self.tasks.plan().data, phase);
-        self.connection().labels().despite_stop().set(BEST_VALIDATION, Some(&validation))?;
+        self.connection().properties().despite_stop().set(BEST_VALIDATION, Some(&validation))?;
         self.save()
     }
 
@@ -145,7 +145,7 @@ impl BestModel {
 /// Makes the next validation forget the best model, which lacks the imported rows.
 pub(crate) fn record_import(connection: &Connection) -> Result<()> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    connection.labels().despite_stop().set(LAST_IMPORT, Some(&(now.as_micros() as u64)))?;
+    connection.properties().despite_stop().set(LAST_IMPORT, Some(&(now.as_micros() as u64)))?;
     let name = connection.job_name();
     let status = connection
         .cluster()

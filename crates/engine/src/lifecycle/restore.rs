@@ -133,8 +133,8 @@ async fn verify(checkpoint: &CheckpointId) -> Result<()> {
     let repository = Repository::new(store);
     let Ok(mut manifest) = repository.manifest(&checkpoint.job, &name).await else { return Ok(()) };
     require_finished(&format!("checkpoint {name}"), &manifest.claims)?;
-    // A damaged attachment costs only its label, as in any other restore.
-    manifest.labels = repository.restorable_labels(&manifest).await?;
+    // A damaged attachment costs only its property, as in any other restore.
+    manifest.properties = repository.restorable_properties(&manifest).await?;
     Ok(repository.verify(manifest, |_, _| ()).await?)
 }
 

@@ -7,7 +7,7 @@
 use downpour_core::hash::mix64;
 pub(crate) use downpour_core::protocol::task_queue::unversioned;
 use downpour_data::{Dataset, Files, permanent_path};
-use downpour_model::labels::{INHERITED_POSITIONS, RUN_FILES, TRAINING_DATA};
+use downpour_model::properties::{INHERITED_POSITIONS, RUN_FILES, TRAINING_DATA};
 use downpour_model::training_data::{FileIds, Phase, TrainingData};
 use downpour_proto::v1;
 
@@ -102,14 +102,14 @@ impl DataRecord {
             return Ok(false);
         }
         let file_ids =
-            if has_begun { self.connection.labels().get_attached(&RUN_FILES)? } else { None };
+            if has_begun { self.connection.properties().get_attached(&RUN_FILES)? } else { None };
         Ok(paths.pin(&plan.data, file_ids).is_some())
     }
 
     /// Records the files and the Delta tables of the run that has just been joined.
     pub(crate) fn record_run(&self, files: Option<&Files>) -> Result<()> {
         let file_ids = files.map(|files| FileIds::new(files.file_ids()));
-        let recorded = self.connection.labels().set_attached(&RUN_FILES, file_ids.as_ref());
+        let recorded = self.connection.properties().set_attached(&RUN_FILES, file_ids.as_ref());
         if let (Err(error), false) = (recorded, self.connection.stopping()) {
             tracing::warn!("cannot record the run's files, so add none until it ends: {error}");
         }
@@ -158,17 +158,17 @@ impl DataRecord {
             let inherited = Vec::from_iter(inherited);
             self.update(|data| data.phases.clone_from(&inherited))?;
         }
-        self.connection.labels().set_attached(&INHERITED_POSITIONS, Some(&positions))
+        self.connection.properties().set_attached(&INHERITED_POSITIONS, Some(&positions))
     }
 
     /// Returns `None` unless the job was warm-started from a checkpoint.
     pub(crate) fn inherited_positions(&self) -> Result<Option<Vec<v1::StreamPosition>>> {
-        self.connection.labels().get_attached(&INHERITED_POSITIONS)
+        self.connection.properties().get_attached(&INHERITED_POSITIONS)
     }
 
     /// Changes the record by compare-and-set, so that no other worker's change is lost.
     fn update(&self, mut change: impl FnMut(&mut TrainingData)) -> Result<()> {
-        let updated = self.connection.labels().update(TRAINING_DATA, |stored| {
+        let updated = self.connection.properties().update(TRAINING_DATA, |stored| {
             let mut data = stored.take().unwrap_or_default();
             change(&mut data);
             *stored = (data != TrainingData::default()).then_some(data);

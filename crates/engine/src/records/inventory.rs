@@ -3,7 +3,7 @@
 use downpour_client::Claim;
 use downpour_core::protocol::claims::Work;
 use downpour_data::{Listed, Schema};
-use downpour_model::labels::INVENTORY;
+use downpour_model::properties::INVENTORY;
 
 use super::DataRecord;
 use crate::spec::Paths;
@@ -34,9 +34,9 @@ impl DataRecord {
     }
 
     fn share_inventory(&self, listed: &mut Listed) -> Result<()> {
-        let labels = self.connection.labels();
-        let known = labels.get(INVENTORY.label())?;
-        listed.set_inventory(labels.get_attached(&INVENTORY)?.unwrap_or_default());
+        let properties = self.connection.properties();
+        let known = properties.get(INVENTORY.property())?;
+        listed.set_inventory(properties.get_attached(&INVENTORY)?.unwrap_or_default());
         if listed.unknown_files() < SHARED_FILES_MIN {
             return Ok(());
         }
@@ -47,7 +47,7 @@ impl DataRecord {
         // There is no second turn. Workers that have their own copies of the files would otherwise
         // examine them one after the other.
         if !is_stored? {
-            listed.set_inventory(labels.get_attached(&INVENTORY)?.unwrap_or_default());
+            listed.set_inventory(properties.get_attached(&INVENTORY)?.unwrap_or_default());
         }
         Ok(())
     }
@@ -61,13 +61,13 @@ impl DataRecord {
     ) -> Result<bool> {
         let cluster = self.connection.cluster();
         cluster.block_on_interruptible(claim.take())?;
-        if self.connection.labels().get(INVENTORY.label())? != known {
+        if self.connection.properties().get(INVENTORY.property())? != known {
             return Ok(false);
         }
         tracing::info!("examining {} data files for all workers", listed.unknown_files());
         let inventory = listed
             .complete_inventory(|| cluster.block_on_interruptible(claim.report_progress()))?;
-        self.connection.labels().set_attached(&INVENTORY, Some(inventory))?;
+        self.connection.properties().set_attached(&INVENTORY, Some(inventory))?;
         Ok(true)
     }
 }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use downpour_core::setting::Setting;
 use downpour_data::{DataCheck, Schema};
 use downpour_model::graph::Graph;
-use downpour_model::labels::{DESCRIPTION, GRAPH, WITHDRAWN};
+use downpour_model::properties::{DESCRIPTION, GRAPH, WITHDRAWN};
 use downpour_model::signature::Signature;
 use downpour_model::{ModelSpec, Network};
 use parking_lot::Mutex;
 
 use crate::connection::Connection;
-use crate::connection::labels::Labels;
+use crate::connection::properties::Properties;
 use crate::spec::Layout;
 use crate::{Error, Result};
 
@@ -41,8 +41,8 @@ impl ModelRecord {
         *self.cached.lock() = None;
     }
 
-    fn labels(&self) -> Labels<'_> {
-        self.connection.labels()
+    fn properties(&self) -> Properties<'_> {
+        self.connection.properties()
     }
 
     /// Returns the model stored with the job. It is empty if the job has not been trained. Its
@@ -57,7 +57,7 @@ impl ModelRecord {
     }
 
     fn read_model(&self) -> Result<ModelSpec> {
-        let stored = self.labels().get(DESCRIPTION)?;
+        let stored = self.properties().get(DESCRIPTION)?;
         self.cached.lock().clone_from(&stored);
         Ok(stored.unwrap_or_default())
     }
@@ -65,10 +65,10 @@ impl ModelRecord {
     /// Changes the description by compare-and-set, and returns the result.
     fn update(
         &self,
-        labels: Labels<'_>,
+        properties: Properties<'_>,
         change: impl FnMut(&mut Option<ModelSpec>) -> Result<()>,
     ) -> Result<ModelSpec> {
-        let stored = labels.update(DESCRIPTION, change)?;
+        let stored = properties.update(DESCRIPTION, change)?;
         self.cached.lock().clone_from(&stored);
         Ok(stored.unwrap_or_default())
     }
@@ -87,7 +87,7 @@ impl ModelRecord {
     /// # Errors
     /// Fails if the coordinators are unreachable.
     pub fn store_signature(&self, given: &Signature) -> Result<Signature> {
-        let stored = self.update(self.labels().despite_stop(), |stored| {
+        let stored = self.update(self.properties().despite_stop(), |stored| {
             if !given.is_empty() {
                 stored.get_or_insert_default().signature.merge(given);
             }
@@ -120,7 +120,7 @@ impl ModelRecord {
         if merged(cached.clone())? == cached {
             return Ok(());
         }
-        self.update(self.labels(), |stored| {
+        self.update(self.properties(), |stored| {
             let new = merged(stored.take().unwrap_or_default())?;
             if new.schema.is_none() {
                 return Err(Error::usage("a model cannot be stored without a schema"));
@@ -153,7 +153,7 @@ impl ModelRecord {
         if graph.is_some() && self.graph()?.map(unchecked) == graph.cloned().map(unchecked) {
             return Ok(());
         }
-        self.labels().despite_stop().set_attached(&GRAPH, graph)
+        self.properties().despite_stop().set_attached(&GRAPH, graph)
     }
 
     /// Removes a stored network that may not fit the weights. Model servers that have it take no
@@ -162,7 +162,7 @@ impl ModelRecord {
     /// # Errors
     /// Fails if the cluster is unreachable.
     pub fn withdraw_graph(&self) -> Result<()> {
-        let withdrawn = self.labels().despite_stop().update(GRAPH.label(), |text| {
+        let withdrawn = self.properties().despite_stop().update(GRAPH.property(), |text| {
             *text = text.is_some().then(|| WITHDRAWN.into());
             Ok(())
         });
@@ -174,7 +174,7 @@ impl ModelRecord {
     /// # Errors
     /// Fails if the cluster is unreachable.
     pub fn graph(&self) -> Result<Option<Graph>> {
-        self.labels().despite_stop().get_attached(&GRAPH)
+        self.properties().despite_stop().get_attached(&GRAPH)
     }
 
     /// Checks the schema of a training or evaluation loop.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use downpour_client::{Error as ClientError, RejectionKind};
 use downpour_core::hash::salt;
 use downpour_core::protocol::task_queue::RunKey;
-use downpour_model::labels::TRAINING_DATA;
+use downpour_model::properties::TRAINING_DATA;
 use downpour_model::training_data::Phase;
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,7 @@ impl Passes {
     pub fn skip(&mut self, job: &Job, paths: &[String], shuffle_seed: Option<u64>) -> Result<bool> {
         let status = job.status()?;
         let name = phase_name(paths, shuffle_seed);
-        let data = TRAINING_DATA.get(&status.labels)?.unwrap_or_default();
+        let data = TRAINING_DATA.get(&status.properties)?.unwrap_or_default();
         let Some(phase) = data.phase(name) else { return Ok(false) };
         let next = self.next(phase.plan.clone(), None);
         let skips = match &status.task_queue {

@@ -20,7 +20,7 @@ use crate::records::data_id;
 
 /// Each part costs a few requests, and a pull of the dense weights.
 const PART_ROWS_MIN: u64 = 1 << 15;
-/// Each part takes one of the job's labels.
+/// Each part takes one of the job's properties.
 const PARTS_MAX: u64 = 256;
 
 /// How a worker takes part in an evaluation that several workers divide. The number identifies it.
@@ -114,8 +114,9 @@ impl Share {
             let cluster = self.job.cluster();
             if let Some(part) = held {
                 let sums = std::mem::replace(scorer, self.blank.clone()).into_bytes();
-                let label = self.work.result_label(part);
-                cluster.block_on_interruptible(self.job.session().attach(&label, sums.into()))?;
+                let property = self.work.result_property(part);
+                cluster
+                    .block_on_interruptible(self.job.session().attach(&property, sums.into()))?;
                 cluster.block_on_interruptible(self.claim.finish())?;
             }
             let next = match self.sharing {
@@ -146,10 +147,10 @@ impl Share {
         if matches!(self.sharing, Sharing::Assistant(_)) {
             return Ok(missing);
         }
-        let labels = self.job.status()?.labels;
+        let properties = self.job.status()?.properties;
         for part in 0..self.parts {
-            let name = labels
-                .get(&self.work.result_label(part))
+            let name = properties
+                .get(&self.work.result_property(part))
                 .and_then(|text| AttachmentName::parse(text));
             let read = async {
                 let Some(name) = name else { return Ok(None) };

@@ -187,7 +187,7 @@ impl Sender<'_> {
     async fn status(&self) -> Result<JobStatus> {
         let status = self.coordinators.brief_status(&self.job, true).await?;
         let is_same = |status: &JobStatus| {
-            let links = RunLink::of(&status.labels).zip(self.known.key.as_deref());
+            let links = RunLink::of(&status.properties).zip(self.known.key.as_deref());
             links.is_none_or(|(link, key)| link.key == key)
         };
         status.filter(is_same).ok_or_else(|| Error::Other(format!("job {:?} is gone", self.job)))
@@ -201,12 +201,12 @@ impl Sender<'_> {
     /// Sets the job's link to its run, unless that has changed since `status`. Updates `status`.
     async fn swap_link(&self, status: &mut JobStatus, link: RunLink) -> Result<()> {
         let job = JobId(status.view.as_ref().map_or(0, |view| view.job));
-        let seen = RUN_LINK.text(&status.labels).unwrap_or_default();
+        let seen = RUN_LINK.text(&status.properties).unwrap_or_default();
         let text = RUN_LINK.print(Some(&link));
         if text != seen {
             let (_, now) =
-                self.coordinators.label_job(job, RUN_LINK.key(), &text, Some(seen)).await?;
-            status.labels.insert(RUN_LINK.key().into(), now);
+                self.coordinators.set_property(job, RUN_LINK.key(), &text, Some(seen)).await?;
+            status.properties.insert(RUN_LINK.key().into(), now);
         }
         Ok(())
     }
@@ -233,11 +233,11 @@ impl Sender<'_> {
         status: &mut JobStatus,
         trains: bool,
     ) -> Result<Option<String>> {
-        if trains && RunLink::of(&status.labels).is_none() {
+        if trains && RunLink::of(&status.properties).is_none() {
             let link = RunLink { key: self.coordinators.request_id(), run: None };
             self.swap_link(status, link).await?;
         }
-        self.known.key = RunLink::of(&status.labels).map(|link| link.key);
+        self.known.key = RunLink::of(&status.properties).map(|link| link.key);
         let tags = json!([
             {"key": JOB_TAG, "value": self.job}, {"key": KEY_TAG, "value": self.known.key},
         ]);
@@ -252,8 +252,8 @@ impl Sender<'_> {
                 // The duty comes before the search, which then finds what an earlier owner created,
                 // even if it never got the response.
                 let creates = trains && self.has_duty(status, OWNER).await;
-                let labels = BTreeMap::from_iter(status.labels.clone());
-                let found = self.client.run_of_job(&self.job, &labels).await?;
+                let properties = BTreeMap::from_iter(status.properties.clone());
+                let found = self.client.run_of_job(&self.job, &properties).await?;
                 self.state(|state| state.is_responsive = true);
                 match found {
                     None if creates => self.create(tags).await?,
@@ -265,7 +265,7 @@ impl Sender<'_> {
         self.state(|state| state.is_responsive = true);
         if let Some(key) = self.known.key.clone().filter(|_| trains) {
             self.swap_link(status, RunLink { key, run: Some(id) }).await?;
-            return Ok(RunLink::of(&status.labels).and_then(|link| link.run));
+            return Ok(RunLink::of(&status.properties).and_then(|link| link.run));
         }
         Ok(Some(id))
     }

@@ -9,7 +9,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Location;
 use downpour_model::claims::require_finished;
-use downpour_model::labels::DESCRIPTION;
+use downpour_model::properties::DESCRIPTION;
 use downpour_predict::export::stored_graph;
 use serde::Serialize;
 
@@ -266,7 +266,8 @@ impl Channels {
             "{object} has no network; call job.export, or job.fit on a stream, and wait for the \
              next checkpoint"
         );
-        let models = DESCRIPTION.get(&served.labels)?.zip(DESCRIPTION.get(&manifest.labels)?);
+        let models =
+            DESCRIPTION.get(&served.properties)?.zip(DESCRIPTION.get(&manifest.properties)?);
         for difference in models.iter().flat_map(|(old, new)| old.differences(new)) {
             print_status!("compared with the served model, {difference}");
         }

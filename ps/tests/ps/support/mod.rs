@@ -215,10 +215,10 @@ impl Coordinator for Service {
         Err(Status::unimplemented("scripted"))
     }
 
-    async fn label_job(
+    async fn set_property(
         &self,
-        _: Request<v1::LabelJobRequest>,
-    ) -> Result<Response<v1::LabelJobResponse>, Status> {
+        _: Request<v1::SetPropertyRequest>,
+    ) -> Result<Response<v1::SetPropertyResponse>, Status> {
         Err(Status::unimplemented("scripted"))
     }
 

@@ -14,7 +14,7 @@ const TRAIN: &str = "downpour-worker train --config run.toml";
 fn state(case: &Case) -> impl PartialEq + std::fmt::Debug + use<> {
     let status = case.cluster().status();
     let view = status.view.unwrap();
-    (view.job, view.variables, status.labels, status.task_queue)
+    (view.job, view.variables, status.properties, status.task_queue)
 }
 
 #[test]
@@ -67,10 +67,10 @@ fn add_feature_is_refused_and_changes_nothing() {
 fn training_continues_without_model_flags() {
     let case = Case::start("add-feature");
     case.ok(&format!("{TRAIN} --train day1.csv --set model.init_std=0.02 job.compression=on"));
-    let labels = case.cluster().status().labels;
+    let properties = case.cluster().status().properties;
     let day2 = "downpour-worker train --job add-feature --train day2.csv --set dense.lr=0.01";
     assert_contains(&case.ok(day2).stderr, "samples=400");
-    assert_eq!(case.cluster().status().labels["features/0"], labels["features/0"]);
+    assert_eq!(case.cluster().status().properties["features/0"], properties["features/0"]);
 }
 
 #[test]

@@ -228,7 +228,7 @@ pub async fn checkpoint(
         job,
         variables: variables(),
         initialized: vec![VariableId(2)],
-        labels: BTreeMap::from([("a".into(), "b".into())]),
+        properties: BTreeMap::from([("a".into(), "b".into())]),
         claims: Default::default(),
         sessions: ClosedSessions { high_water: 4, open: [downpour_core::id::SessionId(3)].into() },
         chain: chain.iter().map(|base| base.checkpoint.clone()).collect(),

@@ -234,7 +234,7 @@ impl Coordinator for Member {
         Err(Status::unimplemented("not implemented by the fake"))
     }
 
-    async fn label_job(&self, _: Request<LabelJobRequest>) -> RpcResult<LabelJobResponse> {
+    async fn set_property(&self, _: Request<SetPropertyRequest>) -> RpcResult<SetPropertyResponse> {
         Err(Status::unimplemented("not implemented by the fake"))
     }
 

@@ -117,10 +117,10 @@ fn evaluation_and_its_results_end_with_its_last_session() {
     {
         claims.advance(&work, second, turn, &action);
     }
-    assert!(!claims.has_outlived_claim(&work.result_label(0)));
+    assert!(!claims.has_outlived_claim(&work.result_property(0)));
     assert_eq!(claims.finished_since(&Claims::default()), None);
     claims.close(first);
-    assert!(claims.has_outlived_claim(&work.result_label(0)));
+    assert!(claims.has_outlived_claim(&work.result_property(0)));
     assert!(!claims.has_outlived_claim("features/0"));
 }
 

@@ -10,7 +10,7 @@ use downpour_client::{Job, Session, SessionKind, SessionOptions};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_model::claims::require_finished;
 use downpour_model::export::{Export, FrozenBy};
-use downpour_model::labels::{DESCRIPTION, LabelMap};
+use downpour_model::properties::{DESCRIPTION, PropertyMap};
 use downpour_proto::v1;
 
 use super::{SavedModel, SavedVariable, Storage, VariableShape};
@@ -62,7 +62,7 @@ impl Cluster {
         let session =
             Session::open(self.coordinators(), &Job::Existing(job.into()), options).await?;
         let variables = listed(&session.state().view.variables);
-        self.saved(name, &status.labels, variables, Storage::Job(session)).map(Some)
+        self.saved(name, &status.properties, variables, Storage::Job(session)).map(Some)
     }
 
     async fn checkpointed(&self, source: &str) -> Result<Option<SavedModel>> {
@@ -90,8 +90,13 @@ impl Cluster {
         let chain = repository.chain(manifest.clone()).await?;
         repository.check_chain(&chain).await?;
         let variables = listed(&manifest.variables);
-        self.saved(name, &manifest.labels, variables, Storage::Checkpoint(repository, chain.into()))
-            .map(Some)
+        self.saved(
+            name,
+            &manifest.properties,
+            variables,
+            Storage::Checkpoint(repository, chain.into()),
+        )
+        .map(Some)
     }
 
     fn exported(&self, export: Export) -> Result<SavedModel> {
@@ -119,11 +124,11 @@ impl Cluster {
     fn saved(
         &self,
         name: String,
-        labels: &impl LabelMap,
+        properties: &impl PropertyMap,
         variables: BTreeMap<String, SavedVariable>,
         storage: Storage,
     ) -> Result<SavedModel> {
-        let model = DESCRIPTION.get(labels)?.unwrap_or_default();
+        let model = DESCRIPTION.get(properties)?.unwrap_or_default();
         Ok(SavedModel {
             cluster: self.clone(),
             name,

@@ -6,7 +6,7 @@ use downpour_core::hash::{mix64, salt};
 use downpour_core::id::ShardId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::task_queue::{StreamPosition, TaskQueue};
-use downpour_model::labels::{INHERITED_POSITIONS, TRAINING_DATA};
+use downpour_model::properties::{INHERITED_POSITIONS, TRAINING_DATA};
 use downpour_proto::v1;
 
 use crate::connection::Connection;
@@ -89,6 +89,6 @@ pub(super) fn inherit(connection: &Connection, source: &SavedModel) -> Result<()
     for (step, marked) in marks {
         connection.cluster().block_on_interruptible(session.mark(step, &marked))?;
     }
-    let phases = TRAINING_DATA.get(&manifest.labels)?.unwrap_or_default().phases;
+    let phases = TRAINING_DATA.get(&manifest.properties)?.unwrap_or_default().phases;
     DataRecord::new(connection.clone()).inherit(streams, phases)
 }

@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime};
 use downpour_client::Session;
 use downpour_data::drift::{DriftMonitor, InputProfile, Period};
 use downpour_data::{DataCheck, InputWatcher, Schema};
-use downpour_model::labels::{INPUT_PROFILE, LIST_FEATURES};
+use downpour_model::properties::{INPUT_PROFILE, LIST_FEATURES};
 
 use crate::connection::Connection;
 use crate::job::Job;
@@ -42,7 +42,7 @@ impl KnownInputs {
         layout: &Layout,
         is_stream: bool,
     ) -> Result<()> {
-        job.connection().labels().update(LIST_FEATURES, |features| {
+        job.connection().properties().update(LIST_FEATURES, |features| {
             if layout.checked {
                 return Ok(data.update_forms(features.get_or_insert_default(), is_stream)?);
             }
@@ -58,7 +58,7 @@ impl KnownInputs {
         let is_checked = layout.checked && !job.stopping();
         let mut single_valued = BTreeSet::new();
         if is_checked {
-            let features = LIST_FEATURES.get(&job.status()?.labels)?.into_iter().flatten();
+            let features = LIST_FEATURES.get(&job.status()?.properties)?.into_iter().flatten();
             single_valued.extend(features.filter_map(|(name, is_list)| (!is_list).then_some(name)));
         }
         let schema = Arc::new(layout.schema.for_training(single_valued));
@@ -101,7 +101,7 @@ impl KnownInputs {
         let now = SystemTime::now();
         let own = || InputProfile::new(&self.schema, period, now);
         let Some(store) = &self.store else { return own() };
-        let stored = store.labels().get_attached(&INPUT_PROFILE).unwrap_or_else(|error| {
+        let stored = store.properties().get_attached(&INPUT_PROFILE).unwrap_or_else(|error| {
             log_failure("read", &error);
             None
         });
@@ -109,7 +109,7 @@ impl KnownInputs {
             Some(stored) if !stored.has_expired(now) => stored,
             expired => {
                 let own = own();
-                let stored = store.labels().set_attached(&INPUT_PROFILE, Some(&own));
+                let stored = store.properties().set_attached(&INPUT_PROFILE, Some(&own));
                 stored.unwrap_or_else(|error| log_failure("store", &error));
                 expired.unwrap_or(own)
             }

@@ -24,8 +24,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         Format::Table => {
             let head = table(Job::TITLES, std::iter::once(job.cells()));
             let variables = table(Variable::TITLES, job.variables.iter().map(Row::cells));
-            let labels: Vec<String> =
-                job.labels.iter().map(|(key, value)| format!("\n{key}={value}")).collect();
+            let properties: Vec<String> =
+                job.properties.iter().map(|(key, value)| format!("\n{key}={value}")).collect();
             let data = job.data.as_ref().map_or_else(String::new, |data| {
                 let DataProgress { epoch, epochs, tasks, done, leased, samples, .. } = data;
                 if let Some(stream) = &job.stream {
@@ -44,8 +44,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             let Job { consistency, staleness, .. } = job;
             output::line(&format!(
                 "{head}\n\nmode: {consistency}\nstaleness: {staleness}\n\n{variables}{data}{}{}",
-                if labels.is_empty() { "" } else { "\n" },
-                labels.concat()
+                if properties.is_empty() { "" } else { "\n" },
+                properties.concat()
             ))
         }
     }

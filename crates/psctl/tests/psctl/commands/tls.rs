@@ -220,7 +220,7 @@ async fn limited_worker_reaches_only_its_own_jobs() {
             "Coordinator/DefineVariables" DefineVariablesRequest
             "Coordinator/MarkInitialized" MarkInitializedRequest
             "Coordinator/Attach" AttachRequest
-            "Coordinator/LabelJob" LabelJobRequest
+            "Coordinator/SetProperty" SetPropertyRequest
             "Coordinator/DefineTaskQueue" DefineTaskQueueRequest
             "Coordinator/AdvanceTaskQueue" AdvanceTaskQueueRequest
             "Coordinator/AdvanceClaim" AdvanceClaimRequest

@@ -1,63 +1,63 @@
-//! Reads and changes the job's labels, which [`downpour_model::labels`] declares.
+//! Reads and changes the job's properties, which [`downpour_model::properties`] declares.
 
 use std::collections::HashMap;
 
 use downpour_client::Coordinators;
 use downpour_core::id::JobId;
-use downpour_model::labels::{Attached, Label};
+use downpour_model::properties::{Attached, Property};
 
 use super::{Connection, status};
 use crate::Result;
 
-/// The labels of a job. Every call asks the coordinators, and blocks.
+/// The properties of a job. Every call asks the coordinators, and blocks.
 #[derive(Clone, Copy)]
-pub(crate) struct Labels<'a> {
+pub(crate) struct Properties<'a> {
     connection: &'a Connection,
     is_interruptible: bool,
 }
 
 impl Connection {
-    pub(crate) fn labels(&self) -> Labels<'_> {
-        Labels { connection: self, is_interruptible: true }
+    pub(crate) fn properties(&self) -> Properties<'_> {
+        Properties { connection: self, is_interruptible: true }
     }
 }
 
-impl Labels<'_> {
+impl Properties<'_> {
     /// Makes the calls complete after a stop signal, instead of failing with
     /// [`Error::Stopped`](crate::Error::Stopped).
     pub(crate) fn despite_stop(self) -> Self {
         Self { is_interruptible: false, ..self }
     }
 
-    /// Returns the label's value, or `None` if it is not set or the job no longer exists.
-    pub(crate) fn get<T>(self, label: Label<T>) -> Result<Option<T>> {
-        Ok(label.get(&self.all()?)?)
+    /// Returns the property's value, or `None` if it is not set or the job no longer exists.
+    pub(crate) fn get<T>(self, property: Property<T>) -> Result<Option<T>> {
+        Ok(property.get(&self.all()?)?)
     }
 
-    /// Overwrites the label, or removes it if `value` is `None`.
-    pub(crate) fn set<T>(self, label: Label<T>, value: Option<&T>) -> Result<()> {
-        let text = label.print(value);
-        let request = self.coordinators().label_job(self.id(), label.key(), &text, None);
+    /// Overwrites the property, or removes it if `value` is `None`.
+    pub(crate) fn set<T>(self, property: Property<T>, value: Option<&T>) -> Result<()> {
+        let text = property.print(value);
+        let request = self.coordinators().set_property(self.id(), property.key(), &text, None);
         self.block_on(async { Ok(request.await.map(drop)?) })
     }
 
-    /// Changes the label atomically, and returns its new value. See [`update`].
+    /// Changes the property atomically, and returns its new value. See [`update`].
     pub(crate) fn update<T: Clone + PartialEq>(
         self,
-        label: Label<T>,
+        property: Property<T>,
         change: impl FnMut(&mut Option<T>) -> Result<()>,
     ) -> Result<Option<T>> {
         let mut known = self.all()?;
-        self.block_on(update(self.coordinators(), self.id(), &mut known, label, change))
+        self.block_on(update(self.coordinators(), self.id(), &mut known, property, change))
     }
 
-    /// Like [`Labels::get`], for a value in an attachment.
+    /// Like [`Properties::get`], for a value in an attachment.
     pub(crate) fn get_attached<T>(self, attached: &Attached<T>) -> Result<Option<T>> {
         let session = self.connection.session();
         let mut freed = None;
         while let Some(name) = attached.name(&self.all()?) {
             match self.block_on(async { Ok(session.attachment(name).await) })? {
-                // Another worker has replaced the value since the label was read.
+                // Another worker has replaced the value since the property was read.
                 Err(downpour_client::Error::NotFound { .. }) if freed != Some(name) => {
                     freed = Some(name);
                 }
@@ -67,11 +67,11 @@ impl Labels<'_> {
         Ok(None)
     }
 
-    /// Like [`Labels::set`], for a value in an attachment.
+    /// Like [`Properties::set`], for a value in an attachment.
     pub(crate) fn set_attached<T>(self, attached: &Attached<T>, value: Option<&T>) -> Result<()> {
-        let Some(value) = value else { return self.set(attached.label(), None) };
+        let Some(value) = value else { return self.set(attached.property(), None) };
         let content = attached.encode(value);
-        let request = self.connection.session().attach(attached.label().key(), content.into());
+        let request = self.connection.session().attach(attached.property().key(), content.into());
         self.block_on(async { Ok(request.await.map(drop)?) })
     }
 
@@ -79,7 +79,7 @@ impl Labels<'_> {
         let name = self.connection.job_name();
         let status =
             self.block_on(async { Ok(status::fetch(self.coordinators(), &name).await?) })?;
-        Ok(status.unwrap_or_default().labels)
+        Ok(status.unwrap_or_default().properties)
     }
 
     fn id(self) -> JobId {
@@ -98,7 +98,7 @@ impl Labels<'_> {
     }
 }
 
-/// Changes a label by compare-and-set, and returns its new value.
+/// Changes a property by compare-and-set, and returns its new value.
 ///
 /// `change` first receives the value in `known`, and is called again whenever another worker was
 /// faster. If it leaves the value as it is, nothing is sent. `known` is kept up to date.
@@ -106,22 +106,23 @@ pub(crate) async fn update<T: Clone + PartialEq>(
     coordinators: &Coordinators,
     job: JobId,
     known: &mut HashMap<String, String>,
-    label: Label<T>,
+    property: Property<T>,
     mut change: impl FnMut(&mut Option<T>) -> Result<()>,
 ) -> Result<Option<T>> {
     loop {
-        let old = label.get(known)?;
+        let old = property.get(known)?;
         let mut new = old.clone();
         change(&mut new)?;
         if new == old {
             return Ok(new);
         }
-        let text = label.print(new.as_ref());
-        let expected = label.text(known).unwrap_or_default();
-        let (_, current) = coordinators.label_job(job, label.key(), &text, Some(expected)).await?;
+        let text = property.print(new.as_ref());
+        let expected = property.text(known).unwrap_or_default();
+        let (_, current) =
+            coordinators.set_property(job, property.key(), &text, Some(expected)).await?;
         // A request that was retried reports no change, although its first attempt made it.
         let is_stored = current == text;
-        known.insert(label.key().into(), current);
+        known.insert(property.key().into(), current);
         if is_stored {
             return Ok(new);
         }

@@ -1,20 +1,20 @@
-//! The labels of a job: the facts that it stores beside its variables.
+//! The properties of a job: the facts that it stores beside its variables.
 //!
-//! To the coordinators, a label is a text that workers set, or change by compare-and-set. Every
-//! checkpoint has a copy of all labels. This module declares each label and its type. The engine
+//! To the coordinators, a property is a text that workers set, or change by compare-and-set. Every
+//! checkpoint has a copy of all properties. This module declares each property and its type. The engine
 //! sends the changes.
 //!
 //! The record of the model is [`DESCRIPTION`] with [`GRAPH`]. That of the data is [`TRAINING_DATA`]
-//! with [`RUN_FILES`], [`INVENTORY`] and [`INHERITED_POSITIONS`]. Each has one small label, which
-//! changes by compare-and-set. The others are attachments, which need a label each.
+//! with [`RUN_FILES`], [`INVENTORY`] and [`INHERITED_POSITIONS`]. Each has one small property, which
+//! changes by compare-and-set. The others are attachments, which need a property each.
 //!
-//! The labels are statics, because a constant would compile its parser into every user.
+//! The properties are statics, because a constant would compile its parser into every user.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
 
-use downpour_checkpoint::manifest::{BEST_LABEL, DESCRIPTION_LABEL, Manifest};
+use downpour_checkpoint::manifest::{BEST_PROPERTY, DESCRIPTION_PROPERTY, Manifest};
 use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_data::Inventory;
@@ -29,7 +29,7 @@ use crate::{Error, ModelSpec, Result};
 
 /// What the weights mean. It changes only by compare-and-set, so of two workers with different
 /// models only one can start.
-pub static DESCRIPTION: Label<ModelSpec> = Label::json(DESCRIPTION_LABEL);
+pub static DESCRIPTION: Property<ModelSpec> = Property::json(DESCRIPTION_PROPERTY);
 /// The dense network of a Python model. It is [withdrawn](Attached::is_withdrawn) once it no longer
 /// fits the weights. A job that has merely never stored one lets a model server keep the network of
 /// its export.
@@ -45,10 +45,10 @@ pub static INVENTORY: Attached<Inventory> = Attached {
     encode: Inventory::to_bytes,
 };
 /// What the job has been trained on.
-pub static TRAINING_DATA: Label<TrainingData> = Label::json("data");
+pub static TRAINING_DATA: Property<TrainingData> = Property::json("data");
 /// For each feature, whether any training data had lists for it.
-pub static LIST_FEATURES: Label<BTreeMap<String, bool>> = Label::json("list-features");
-/// How the inputs and labels of recent training data were distributed.
+pub static LIST_FEATURES: Property<BTreeMap<String, bool>> = Property::json("list-features");
+/// How the inputs and properties of recent training data were distributed.
 pub static INPUT_PROFILE: Attached<InputProfile> = Attached {
     key: "input-profile",
     decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
@@ -66,29 +66,29 @@ pub static RUN_FILES: Attached<FileIds> =
 /// The [ID](downpour_checkpoint::manifest::validation_id) of the validation whose model has the
 /// best score. The validator sets it before it takes the checkpoint, because the task queue records
 /// that checkpoint only afterward.
-pub static BEST_VALIDATION: Label<String> = Label::plain(BEST_LABEL);
+pub static BEST_VALIDATION: Property<String> = Property::plain(BEST_PROPERTY);
 /// The time of the last import of rows, in microseconds since the Unix epoch.
-pub static LAST_IMPORT: Label<u64> = Label::plain("last-import");
+pub static LAST_IMPORT: Property<u64> = Property::plain("last-import");
 
-/// The text of an [`Attached`] label whose value has become invalid.
+/// The text of an [`Attached`] property whose value has become invalid.
 pub const WITHDRAWN: &str = "withdrawn";
 
-/// A label whose text stands for a `T`.
-pub struct Label<T> {
+/// A property whose text stands for a `T`.
+pub struct Property<T> {
     key: &'static str,
     parse: fn(&str) -> std::result::Result<T, String>,
     print: fn(&T) -> String,
 }
 
-impl<T> Clone for Label<T> {
+impl<T> Clone for Property<T> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<T> Copy for Label<T> {}
+impl<T> Copy for Property<T> {}
 
-/// A label for a `T` of any size. Its text is the name of an attachment, which holds the value.
+/// A property for a `T` of any size. Its text is the name of an attachment, which holds the value.
 pub struct Attached<T> {
     key: &'static str,
     decode: fn(&[u8]) -> std::result::Result<T, String>,
@@ -96,20 +96,20 @@ pub struct Attached<T> {
 }
 
 impl<T> Attached<T> {
-    /// Returns the label that holds the attachment's name.
+    /// Returns the property that holds the attachment's name.
     #[must_use]
-    pub fn label(&self) -> Label<String> {
-        Label::plain(self.key)
+    pub fn property(&self) -> Property<String> {
+        Property::plain(self.key)
     }
 
-    /// Returns the attachment's name, or `None` if the label is not set or is withdrawn.
-    pub fn name(&self, labels: &impl LabelMap) -> Option<AttachmentName> {
-        self.label().text(labels).and_then(AttachmentName::parse)
+    /// Returns the attachment's name, or `None` if the property is not set or is withdrawn.
+    pub fn name(&self, properties: &impl PropertyMap) -> Option<AttachmentName> {
+        self.property().text(properties).and_then(AttachmentName::parse)
     }
 
-    /// Returns true if the label has had a value that is no longer valid, and no new one.
-    pub fn is_withdrawn(&self, labels: &impl LabelMap) -> bool {
-        self.label().text(labels) == Some(WITHDRAWN)
+    /// Returns true if the property has had a value that is no longer valid, and no new one.
+    pub fn is_withdrawn(&self, properties: &impl PropertyMap) -> bool {
+        self.property().text(properties) == Some(WITHDRAWN)
     }
 
     /// Converts a value to the attachment's content.
@@ -126,7 +126,7 @@ impl<T> Attached<T> {
         (self.decode)(content).map_err(|problem| unreadable(self.key, &problem))
     }
 
-    /// Returns the content in a checkpoint, or `None` if the label names no attachment.
+    /// Returns the content in a checkpoint, or `None` if the property names no attachment.
     ///
     /// # Errors
     /// Fails if the attachment's file is damaged or cannot be read.
@@ -135,31 +135,31 @@ impl<T> Attached<T> {
         repository: &Repository,
         manifest: &Manifest,
     ) -> std::result::Result<Option<Vec<u8>>, downpour_checkpoint::Error> {
-        let Some(name) = self.name(&manifest.labels) else { return Ok(None) };
+        let Some(name) = self.name(&manifest.properties) else { return Ok(None) };
         Ok(Some(repository.attachment(&manifest.job.name, name).await?.into()))
     }
 }
 
-/// The labels in a job's status or in a checkpoint's manifest.
-pub trait LabelMap {
-    /// Returns the text of the label `key`.
+/// The properties in a job's status or in a checkpoint's manifest.
+pub trait PropertyMap {
+    /// Returns the text of the property `key`.
     fn text(&self, key: &str) -> Option<&str>;
 }
 
-impl LabelMap for BTreeMap<String, String> {
+impl PropertyMap for BTreeMap<String, String> {
     fn text(&self, key: &str) -> Option<&str> {
         self.get(key).map(String::as_str)
     }
 }
 
-impl LabelMap for HashMap<String, String> {
+impl PropertyMap for HashMap<String, String> {
     fn text(&self, key: &str) -> Option<&str> {
         self.get(key).map(String::as_str)
     }
 }
 
-impl<T> Label<T> {
-    /// Declares a label whose text is JSON.
+impl<T> Property<T> {
+    /// Declares a property whose text is JSON.
     #[must_use]
     pub const fn json(key: &'static str) -> Self
     where
@@ -168,7 +168,7 @@ impl<T> Label<T> {
         Self {
             key,
             parse: |text| serde_json::from_str(text).map_err(|error| error.to_string()),
-            print: |value| serde_json::to_string(value).expect("a label serializes to JSON"),
+            print: |value| serde_json::to_string(value).expect("a property serializes to JSON"),
         }
     }
 
@@ -183,26 +183,26 @@ impl<T> Label<T> {
         }
     }
 
-    /// Returns the name under which the coordinators store the label.
+    /// Returns the name under which the coordinators store the property.
     #[must_use]
     pub fn key(self) -> &'static str {
         self.key
     }
 
-    /// Returns the label's value, or `None` if it is not set.
+    /// Returns the property's value, or `None` if it is not set.
     ///
     /// # Errors
     /// Fails if this version cannot read the text.
-    pub fn get(self, labels: &impl LabelMap) -> Result<Option<T>> {
-        self.text(labels).map(|text| self.parse(text)).transpose()
+    pub fn get(self, properties: &impl PropertyMap) -> Result<Option<T>> {
+        self.text(properties).map(|text| self.parse(text)).transpose()
     }
 
-    /// Returns the label's text, or `None` if it is not set.
-    pub fn text(self, labels: &impl LabelMap) -> Option<&str> {
-        labels.text(self.key).filter(|text| !text.is_empty())
+    /// Returns the property's text, or `None` if it is not set.
+    pub fn text(self, properties: &impl PropertyMap) -> Option<&str> {
+        properties.text(self.key).filter(|text| !text.is_empty())
     }
 
-    /// Converts the label's text to its value.
+    /// Converts the property's text to its value.
     ///
     /// # Errors
     /// Fails if this version cannot read the text.
@@ -210,7 +210,7 @@ impl<T> Label<T> {
         (self.parse)(text).map_err(|problem| unreadable(self.key, &problem))
     }
 
-    /// Converts a value to the label's text. `None` becomes the empty text, which removes a label.
+    /// Converts a value to the property's text. `None` becomes the empty text, which removes a property.
     #[must_use]
     pub fn print(self, value: Option<&T>) -> String {
         value.map(self.print).unwrap_or_default()
@@ -219,7 +219,7 @@ impl<T> Label<T> {
 
 fn unreadable(key: &str, problem: &str) -> Error {
     let problem = format!("{problem}; use the version of Downpour that wrote it");
-    Error::invalid(format!("the job's label {key}"), problem)
+    Error::invalid(format!("the job's property {key}"), problem)
 }
 
 #[cfg(test)]
@@ -228,24 +228,24 @@ mod tests {
 
     #[test]
     fn withdrawn_value_has_no_attachment() {
-        let labels = |text: &str| BTreeMap::from([("graph".to_owned(), text.to_owned())]);
+        let properties = |text: &str| BTreeMap::from([("graph".to_owned(), text.to_owned())]);
         let name = AttachmentName { sha256: [7; 32], bytes: 9 };
-        let stored = labels(&name.to_string());
+        let stored = properties(&name.to_string());
         assert_eq!((GRAPH.name(&stored), GRAPH.is_withdrawn(&stored)), (Some(name), false));
-        let withdrawn = labels(WITHDRAWN);
+        let withdrawn = properties(WITHDRAWN);
         assert_eq!((GRAPH.name(&withdrawn), GRAPH.is_withdrawn(&withdrawn)), (None, true));
-        assert!(!GRAPH.is_withdrawn(&labels("")));
+        assert!(!GRAPH.is_withdrawn(&properties("")));
     }
 
     #[test]
-    fn unreadable_label_is_an_error_that_names_it() {
+    fn unreadable_property_is_an_error_that_names_it() {
         let read =
             |text: &str| DESCRIPTION.get(&BTreeMap::from([("features/0".into(), text.into())]));
         assert_eq!(read("").unwrap(), None);
         let model = ModelSpec::default();
         assert_eq!(read(&DESCRIPTION.print(Some(&model))).unwrap(), Some(model));
         for text in ["[]", "7", "{"] {
-            assert!(read(text).unwrap_err().to_string().contains("label features/0"), "{text}");
+            assert!(read(text).unwrap_err().to_string().contains("property features/0"), "{text}");
         }
     }
 }
