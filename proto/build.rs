@@ -38,7 +38,7 @@ const IN_CHECKPOINTS: &[&str] = &[
     "Rejection",
     "TaskQueueRecord",
     "TaskQueuePlan",
-    "WindowShape",
+    "ShuffleShape",
     "TaskQueueHolder",
     "PositionRange",
     "TaskOffset",

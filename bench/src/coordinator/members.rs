@@ -361,7 +361,7 @@ impl Tasks {
             data,
             tasks: TASKS_MAX,
             epochs,
-            window_tasks: 1,
+            buffer_tasks: 1,
             shape: Default::default(),
             batch_size: 1,
             ..Default::default()

@@ -1,46 +1,46 @@
 //! Divides an epoch into tasks, and reads them (docs/internals/protocol.md 7.7).
 //!
-//! The splits of a dataset are dealt into *windows*, so that each window has splits from all over
-//! the data. The rows of a window are shuffled together, and each of its tasks is a range of whole
+//! The splits of a dataset are dealt into *shuffle buffers*, so that each buffer has splits from all over
+//! the data. The rows of a buffer are shuffled together, and each of its tasks is a range of whole
 //! batches of the result. The rows of a task and their order thus depend only on the
 //! [`TaskLayout`], the epoch and the task's position.
 //!
-//! Tasks can be small and well mixed, and yet a worker that trains a whole window decodes each
-//! split once. The price is that every worker that shares a window decodes all of it.
+//! Tasks can be small and well mixed, and yet a worker that trains a whole buffer decodes each
+//! split once. The price is that every worker that shares a buffer decodes all of it.
 //!
 //! A bucket delivers a large row group only as a whole. Its splits are therefore dealt to nearby
-//! windows, a *stripe*, during which the reader keeps a local copy.
+//! buffers, a *stripe*, during which the reader keeps a local copy.
 //!
 //! Shuffling blocks and then the rows of a few blocks is CorgiPile (Xu et al., SIGMOD 2022).
 
+mod buffer;
 mod layout;
-mod window;
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use buffer::ShuffleBuffer;
 pub use layout::{TaskLayout, permutation};
-use window::Window;
 
 use crate::{
     Batches, Dataset, Encoded, Encoder, Finished, InputWatcher, Result, Schema, Split, prefetching,
 };
 
-/// Reads the tasks of one epoch, in any order. It keeps at most two windows in memory.
+/// Reads the tasks of one epoch, in any order. It keeps at most two buffers in memory.
 pub struct TaskReader {
     dataset: Arc<dyn Dataset>,
     schema: Schema,
     layout: TaskLayout,
     epoch: u64,
-    /// The splits of each window.
+    /// The splits of each buffer.
     splits: Vec<Vec<Split>>,
-    /// The windows for which `dataset` is [staged](Dataset::staged).
+    /// The buffers for which `dataset` is [staged](Dataset::staged).
     stripe: Range<usize>,
-    current: Option<Window>,
-    /// The window that was prefetched, or else the previous one.
-    other: Option<Window>,
+    current: Option<ShuffleBuffer>,
+    /// The buffer that was prefetched, or else the previous one.
+    other: Option<ShuffleBuffer>,
     position: u32,
-    /// The task's unread rows in the block that the current window holds.
+    /// The task's unread rows in the block that the current buffer holds.
     unread: Range<usize>,
     /// The number of the task's rows that must still be skipped.
     skip_rows: u64,
@@ -73,7 +73,7 @@ impl TaskReader {
         }
     }
 
-    /// Shows the rows of each window to a clone of `watcher`, before they are shuffled.
+    /// Shows the rows of each buffer to a clone of `watcher`, before they are shuffled.
     #[must_use]
     pub fn watched_by(self, watcher: Option<InputWatcher>) -> Self {
         Self { watcher, ..self }
@@ -90,7 +90,7 @@ impl TaskReader {
     /// # Errors
     /// Fails if the epoch has no such task, or if a thread cannot be started.
     pub fn seek(&mut self, position: u32, offset: u64) -> Result<()> {
-        let number = self.layout.window(position);
+        let number = self.layout.buffer(position);
         if !is_ready(self.current.as_ref(), number) {
             self.prefetch(position)?;
             std::mem::swap(&mut self.current, &mut self.other);
@@ -101,24 +101,24 @@ impl TaskReader {
         Ok(())
     }
 
-    /// Starts to decode the window of the task at `position` in the background.
+    /// Starts to decode the buffer of the task at `position` in the background.
     ///
     /// # Errors
     /// Fails as [`TaskReader::seek`] does.
     pub fn prefetch(&mut self, position: u32) -> Result<()> {
-        let number = self.layout.window(position);
+        let number = self.layout.buffer(position);
         if !is_ready(self.current.as_ref(), number) && !is_ready(self.other.as_ref(), number) {
             self.stage(self.layout.stripe(number));
-            self.other = Some(Window::open(self, number)?);
+            self.other = Some(ShuffleBuffer::open(self, number)?);
         }
         Ok(())
     }
 
     fn stage(&mut self, stripe: Range<usize>) {
-        if self.layout.shape().stripe_windows > 0
+        if self.layout.shape().stripe_buffers > 0
             && self.stripe != stripe
-            && let Some(windows) = self.splits.get(stripe.clone())
-            && let Some(staged) = self.dataset.staged(&windows.concat())
+            && let Some(buffers) = self.splits.get(stripe.clone())
+            && let Some(staged) = self.dataset.staged(&buffers.concat())
         {
             self.dataset = staged;
             self.stripe = stripe;
@@ -128,10 +128,10 @@ impl TaskReader {
     /// Appends rows of the task to `batch` until that has `batch_size` slots or the task ends.
     /// Returns true if the task has more rows.
     ///
-    /// `observe` receives all rows that are decoded, including those of the window's other tasks.
+    /// `observe` receives all rows that are decoded, including those of the buffer's other tasks.
     ///
     /// # Errors
-    /// Fails if a split of the task's window cannot be read or encoded.
+    /// Fails if a split of the task's buffer cannot be read or encoded.
     pub fn fill(
         &mut self,
         batch: &mut Encoded,
@@ -139,16 +139,16 @@ impl TaskReader {
         mut observe: impl FnMut(&Encoded),
     ) -> Result<bool> {
         while self.available(&mut observe)? > 0
-            && let Some(window) = &self.current
+            && let Some(buffer) = &self.current
         {
             // No batch may consist only of skipped records.
             let used = if batch.rows() == 0 { batch.slots() % batch_size } else { batch.slots() };
             let room = batch_size.saturating_sub(used);
             let mut end = self.unread.end.min(self.unread.start.saturating_add(room));
-            if window.block.rows_of(end..self.unread.end).is_empty() {
+            if buffer.block.rows_of(end..self.unread.end).is_empty() {
                 end = self.unread.end;
             }
-            batch.extend_slots(&window.block, self.unread.start..end);
+            batch.extend_slots(&buffer.block, self.unread.start..end);
             self.unread.start = end;
             if !self.unread.is_empty() && batch.rows() > 0 {
                 return Ok(true);
@@ -163,17 +163,17 @@ impl TaskReader {
     /// Fails as [`TaskReader::fill`] does, which also describes `observe`.
     pub fn available(&mut self, mut observe: impl FnMut(&Encoded)) -> Result<usize> {
         while self.unread.is_empty()
-            && let Some(window) = &mut self.current
-            && window.advance()?
+            && let Some(buffer) = &mut self.current
+            && buffer.advance()?
         {
-            observe(&window.block);
+            observe(&buffer.block);
             self.select_rows();
         }
         Ok(self.unread.len())
     }
 
     fn select_rows(&mut self) {
-        let block_rows = self.current.as_ref().map_or(0, |window| window.block.slots());
+        let block_rows = self.current.as_ref().map_or(0, |buffer| buffer.block.slots());
         self.unread = self.layout.rows_of(self.position, block_rows);
         let skipped = self.skip_rows.min(self.unread.len() as u64);
         self.unread.start += skipped as usize;
@@ -181,8 +181,8 @@ impl TaskReader {
     }
 }
 
-fn is_ready(window: Option<&Window>, number: u32) -> bool {
-    window.is_some_and(|window| window.number == number && window.is_at_start())
+fn is_ready(buffer: Option<&ShuffleBuffer>, number: u32) -> bool {
+    buffer.is_some_and(|buffer| buffer.number == number && buffer.is_at_start())
 }
 
 /// Options for [`read_epoch`].
@@ -246,9 +246,9 @@ impl AllTasks {
             }
             self.reader.seek(next, 0)?;
         }
-        let in_next_window = self.reader.position.saturating_add(layout.window_tasks());
-        if in_next_window < layout.tasks() {
-            self.reader.prefetch(in_next_window)?;
+        let in_next_buffer = self.reader.position.saturating_add(layout.buffer_tasks());
+        if in_next_buffer < layout.tasks() {
+            self.reader.prefetch(in_next_buffer)?;
         }
         Ok(batch)
     }

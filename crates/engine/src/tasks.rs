@@ -357,11 +357,11 @@ impl Tasks {
         }
     }
 
-    /// Returns the first task outside the window of `task` that the reader will probably get.
+    /// Returns the first task outside the shuffle buffer of `task` that the reader will probably get.
     pub(crate) fn upcoming(&self, task: NextTask) -> Option<u32> {
         let state = self.state();
-        let window = task.layout.window(task.position);
-        let found = state.leases.unread().find(|&position| task.layout.window(position) != window);
+        let buffer = task.layout.buffer(task.position);
+        let found = state.leases.unread().find(|&position| task.layout.buffer(position) != buffer);
         let is_current = task.origin().0 == state.leases.epoch();
         found.filter(|&position| is_current && position < task.layout.tasks())
     }
@@ -682,7 +682,7 @@ fn plan(read_options: &ReadOptions, dataset: &dyn Dataset) -> Result<Plan> {
         epochs: read_options.epochs.min(EPOCHS_MAX),
         seed: read_options.seed,
         shuffled: read_options.shuffle,
-        window_tasks: layout.window_tasks(),
+        buffer_tasks: layout.buffer_tasks(),
         batch_size: layout.batch_size(),
         shape: layout.shape(),
     };

@@ -48,7 +48,7 @@ pub static INVENTORY: Attached<Inventory> = Attached {
 pub static TRAINING_DATA: Property<TrainingData> = Property::json("data");
 /// For each feature, whether any training data had lists for it.
 pub static LIST_FEATURES: Property<BTreeMap<String, bool>> = Property::json("list-features");
-/// How the inputs and properties of recent training data were distributed.
+/// How the inputs and labels of recent training data were distributed.
 pub static INPUT_PROFILE: Attached<InputProfile> = Attached {
     key: "input-profile",
     decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),

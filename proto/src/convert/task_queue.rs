@@ -3,8 +3,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use downpour_core::id::SessionId;
 use downpour_core::model::spec::check_range;
 use downpour_core::protocol::task_queue::{
-    Advance, LEASED_MAX, OUTSTANDING_MAX, Plan, TaskProgress, TaskQueue, TaskQueueParts, Totals,
-    UNPUSHED_MAX, UnpushedTask, WindowShape, WorkerLeases,
+    Advance, LEASED_MAX, OUTSTANDING_MAX, Plan, ShuffleShape, TaskProgress, TaskQueue,
+    TaskQueueParts, Totals, UNPUSHED_MAX, UnpushedTask, WorkerLeases,
 };
 
 use super::{required, validation};
@@ -13,16 +13,16 @@ use crate::{Invalid, v1};
 /// Maximum long-poll time that a worker may request, in milliseconds.
 const WAIT_MS_MAX: u64 = 1000;
 /// The number of quality windows that a worker gets with each response.
-const RESPONSE_WINDOWS: usize = 4;
+const RESPONSE_BUFFERS: usize = 4;
 
 impl From<&Plan> for v1::TaskQueuePlan {
     fn from(plan: &Plan) -> Self {
-        let Plan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size, shape } =
+        let Plan { data, tasks, epochs, seed, shuffled, buffer_tasks, batch_size, shape } =
             plan.clone();
-        let WindowShape { split_rows, block_rows, stripe_windows } = shape;
-        let shape = Some(v1::WindowShape { split_rows, block_rows, stripe_windows });
+        let ShuffleShape { split_rows, block_rows, stripe_buffers } = shape;
+        let shape = Some(v1::ShuffleShape { split_rows, block_rows, stripe_buffers });
         let shape = shape.filter(|shape| !super::is_default(shape));
-        v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size, shape }
+        v1::TaskQueuePlan { data, tasks, epochs, seed, shuffled, buffer_tasks, batch_size, shape }
     }
 }
 
@@ -36,13 +36,13 @@ impl TryFrom<v1::TaskQueuePlan> for Plan {
             epochs,
             seed,
             shuffled,
-            window_tasks,
+            buffer_tasks,
             batch_size,
             shape,
         } = plan;
-        let v1::WindowShape { split_rows, block_rows, stripe_windows } = shape.unwrap_or_default();
-        let shape = WindowShape { split_rows, block_rows, stripe_windows };
-        let plan = Plan { data, tasks, epochs, seed, shuffled, window_tasks, batch_size, shape };
+        let v1::ShuffleShape { split_rows, block_rows, stripe_buffers } = shape.unwrap_or_default();
+        let shape = ShuffleShape { split_rows, block_rows, stripe_buffers };
+        let plan = Plan { data, tasks, epochs, seed, shuffled, buffer_tasks, batch_size, shape };
         plan.validate()?;
         Ok(plan)
     }
@@ -129,7 +129,7 @@ impl v1::AdvanceTaskQueueResponse {
         view.validation.iter_mut().for_each(|validation| validation.awaited.clear());
         let offset = |&position| v1::TaskOffset { position, rows: task_queue.offset(position) };
         if let Some(stream) = &mut view.stream {
-            stream.windows.drain(..stream.windows.len().saturating_sub(RESPONSE_WINDOWS));
+            stream.buffers.drain(..stream.buffers.len().saturating_sub(RESPONSE_BUFFERS));
         }
         let stream = task_queue.stream();
         let definition = |position| stream?.definitions.get_key_value(position).map(Into::into);
@@ -302,7 +302,7 @@ mod tests {
             epochs: 2,
             seed: 3,
             shuffled: true,
-            window_tasks: 1,
+            buffer_tasks: 1,
             shape: Default::default(),
             batch_size: 1,
         };

@@ -19,7 +19,7 @@ use crate::transport::net::{self, TcpStream};
 use crate::transport::tls::{self, Credentials, Refusal, Verifier};
 
 /// The start of a framed connection. Its first byte distinguishes it from HTTP/2's `PRI`.
-pub const MAGIC: [u8; 8] = *b"DOWNPOU2";
+pub const MAGIC: [u8; 8] = *b"DOWNPOU1";
 
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

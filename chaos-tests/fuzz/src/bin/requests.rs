@@ -336,7 +336,7 @@ fn coordinator_requests() -> Vec<Request> {
         epochs: 2,
         seed: 1,
         shuffled: true,
-        window_tasks: 1,
+        buffer_tasks: 1,
 shape: Default::default(),
         batch_size: 1,
     };

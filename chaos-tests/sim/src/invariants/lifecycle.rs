@@ -194,7 +194,7 @@ impl Round<'_> {
         let checkpoint = take_checkpoint(self.coordinators, JOB, false, ROUND_TIMEOUT).await?;
         let best = v1::BestCheckpoint { uri: CHECKPOINTS.into(), job: JOB.into(), checkpoint };
         train(session).await?;
-        let plan = Plan { tasks: 1, window_tasks: 1, ..Plan::stream("files".into(), 1) };
+        let plan = Plan { tasks: 1, buffer_tasks: 1, ..Plan::stream("files".into(), 1) };
         let job = session.job();
         let defined =
             self.coordinators.define_task_queue(job, session.id(), &plan, None, None, None);

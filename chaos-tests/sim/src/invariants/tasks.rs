@@ -91,7 +91,7 @@ async fn work(
         epochs: EPOCHS_MAX,
         seed: 0,
         shuffled: true,
-        window_tasks: TASKS,
+        buffer_tasks: TASKS,
         shape: Default::default(),
         batch_size: 1,
     };

@@ -14,7 +14,7 @@ pub(crate) fn plan(tasks: u32, epochs: u64) -> Plan {
         epochs,
         seed: 1,
         shuffled: true,
-        window_tasks: 1,
+        buffer_tasks: 1,
         shape: Default::default(),
         batch_size: 1,
     }

@@ -6,8 +6,8 @@
 //! before `next` that are neither leased nor returned. A position beyond the last one stands for
 //! the rest of a task of an earlier epoch: `position + n * tasks` is from `n` epochs ago.
 //!
-//! Consecutive tasks form a *window*, which a worker must decode completely to train any of them.
-//! One or more consecutive windows form a *stripe*, whose data a worker downloads once. The queue
+//! Consecutive tasks form a *shuffle buffer*, which a worker must decode completely to train any of them.
+//! One or more consecutive buffers form a *stripe*, whose data a worker downloads once. The queue
 //! therefore leases whole stripes, and divides one only when no task is pending.
 //!
 //! [`TaskQueue::advance`] first leases a task to a session *ahead*, when it can still be
@@ -72,23 +72,23 @@ pub struct Plan {
     pub seed: u64,
     /// Whether rows are shuffled. If not, the tasks follow the dataset's order.
     pub shuffled: bool,
-    /// The number of tasks in each window. It divides `tasks`.
-    pub window_tasks: u32,
-    /// Tasks consist of whole batches of this many rows, except at the end of a window.
+    /// The number of tasks in each buffer. It divides `tasks`.
+    pub buffer_tasks: u32,
+    /// Tasks consist of whole batches of this many rows, except at the end of a buffer.
     pub batch_size: u32,
-    /// How the windows are adapted to wide rows and to large row groups.
-    pub shape: WindowShape,
+    /// How the buffers are adapted to wide rows and to large row groups.
+    pub shape: ShuffleShape,
 }
 
 /// The part of a [`Plan`] that most data does not need. A field of 0 has no effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct WindowShape {
+pub struct ShuffleShape {
     /// Splits with more rows than this are divided, if their format allows it.
     pub split_rows: u32,
-    /// The most rows of a window that are shuffled together.
+    /// The most rows of a buffer that are shuffled together.
     pub block_rows: u32,
-    /// The number of consecutive windows that draw from the same row groups.
-    pub stripe_windows: u32,
+    /// The number of consecutive buffers that draw from the same row groups.
+    pub stripe_buffers: u32,
 }
 
 /// The task leases and statistics of one session.
@@ -248,26 +248,26 @@ impl Plan {
         } else {
             check_range("tasks", self.tasks.into(), 1, TASKS_MAX.into())?;
         }
-        check_range("window_tasks", self.window_tasks.into(), 1, LEASED_MAX.into())?;
-        if !self.tasks.is_multiple_of(self.window_tasks) {
-            return Err(InvalidSpec::new("window_tasks", "must divide the number of tasks"));
+        check_range("buffer_tasks", self.buffer_tasks.into(), 1, LEASED_MAX.into())?;
+        if !self.tasks.is_multiple_of(self.buffer_tasks) {
+            return Err(InvalidSpec::new("buffer_tasks", "must divide the number of tasks"));
         }
-        check_range("stripe_windows", self.stripe_tasks().into(), 1, LEASED_MAX.into())?;
+        check_range("stripe_buffers", self.stripe_tasks().into(), 1, LEASED_MAX.into())?;
         check_range("batch_size", self.batch_size.into(), 1, u32::MAX.into())?;
         check_range("epochs", self.epochs, 1, EPOCHS_MAX)
     }
 
     /// Returns the ID of a [run](TaskQueue::run) of this plan that follows the run `previous`.
     fn run_after(&self, previous: u64) -> u64 {
-        let sizes = [self.tasks, self.window_tasks, self.batch_size, self.shuffled.into()];
+        let sizes = [self.tasks, self.buffer_tasks, self.batch_size, self.shuffled.into()];
         let words = sizes.map(u64::from).into_iter().chain([self.seed, salt(&self.data)]);
-        let WindowShape { split_rows, block_rows, stripe_windows } = self.shape;
-        let shape = [split_rows, block_rows, stripe_windows].into_iter().filter(|&size| size > 0);
+        let ShuffleShape { split_rows, block_rows, stripe_buffers } = self.shape;
+        let shape = [split_rows, block_rows, stripe_buffers].into_iter().filter(|&size| size > 0);
         words.chain(shape.map(u64::from)).fold(previous, |hash, word| mix64(hash ^ word))
     }
 
     fn stripe_tasks(&self) -> u32 {
-        self.window_tasks.saturating_mul(self.shape.stripe_windows.max(1))
+        self.buffer_tasks.saturating_mul(self.shape.stripe_buffers.max(1))
     }
 
     /// Returns the stripe of the task at `position`.

@@ -25,7 +25,7 @@ pub struct Encoded {
     /// Splits whose rows are all in this or earlier batches. [`crate::Batches`] reports each split
     /// once.
     pub finished: Vec<Finished>,
-    /// Whether it is the short last batch of a window or an epoch, which a loop may drop.
+    /// Whether it is the short last batch of a shuffle buffer or an epoch, which a loop may drop.
     pub is_leftover: bool,
     /// The ascending [slots](Encoded::slots) that have no row.
     pub(crate) gaps: Vec<usize>,

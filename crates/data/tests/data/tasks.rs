@@ -92,7 +92,7 @@ fn tasks_are_small_and_mixed_and_decode_each_split_once() {
     let data = Arc::new(Numbers::new(200_000, 128));
     let tasks = data.tasks(Some(1), 0);
     assert_eq!((tasks.len(), data.opened.load(Ordering::Relaxed)), (256, 128));
-    assert_eq!(tasks.iter().filter(|task| task.len() % BATCH > 0).count(), 4, "one per window");
+    assert_eq!(tasks.iter().filter(|task| task.len() % BATCH > 0).count(), 4, "one per buffer");
     for task in &tasks {
         assert!(task.len() <= 4 * BATCH);
         let in_last_eighth = task.iter().filter(|&&row| row >= 175_000).count();
@@ -137,32 +137,32 @@ fn order_depends_on_seed_and_epoch_but_not_on_the_version() {
 }
 
 #[test]
-fn large_data_has_windows_of_bounded_size() {
+fn large_data_has_buffers_of_bounded_size() {
     for (rows, splits, expected) in
         [(1_000_000, 128, (256, 16)), (1 << 30, 1 << 14, (1 << 14, 4)), (1 << 30, 24, (24, 1))]
     {
         let layout = Numbers::new(rows, splits).layout(Some(0));
-        assert_eq!((layout.tasks(), layout.window_tasks()), expected);
+        assert_eq!((layout.tasks(), layout.buffer_tasks()), expected);
     }
 }
 
 #[test]
-fn stripes_share_row_groups_and_their_windows_stay_mixed() {
+fn stripes_share_row_groups_and_their_buffers_stay_mixed() {
     const ROWS: u64 = 1 << 16;
     const GROUP_ROWS: u64 = ROWS / 32;
     let data = Numbers { row_bytes: 1 << 18, group_splits: Some(8), ..Numbers::new(ROWS, 256) };
     let layout = data.layout(Some(1));
     let tasks = Arc::new(data).tasks(Some(1), 0);
-    let windows = Vec::from_iter(tasks.chunks(layout.window_tasks() as usize).map(<[_]>::concat));
+    let buffers = Vec::from_iter(tasks.chunks(layout.buffer_tasks() as usize).map(<[_]>::concat));
     let distinct =
         |rows: &[u64], of: fn(&u64) -> u64| BTreeSet::from_iter(rows.iter().map(of)).len();
-    for stripe in windows.chunks(layout.shape().stripe_windows as usize) {
+    for stripe in buffers.chunks(layout.shape().stripe_buffers as usize) {
         assert_eq!(distinct(&stripe.concat(), |row| row / GROUP_ROWS), 8);
     }
-    assert!(windows.iter().all(|rows| distinct(rows, |row| row / (ROWS / 4)) == 4));
+    assert!(buffers.iter().all(|rows| distinct(rows, |row| row / (ROWS / 4)) == 4));
     // Each row group may be sorted by itself.
-    let places = windows.iter().map(|rows| distinct(rows, |row| row % GROUP_ROWS / 256));
-    assert!(places.sum::<usize>() > 3 * windows.len());
+    let places = buffers.iter().map(|rows| distinct(rows, |row| row % GROUP_ROWS / 256));
+    assert!(places.sum::<usize>() > 3 * buffers.len());
     let mut rows = tasks.concat();
     rows.sort_unstable();
     assert!(rows.into_iter().eq(0..ROWS));

@@ -13,7 +13,7 @@ use downpour_proto::v1;
 const STARTED_AHEAD: u32 = 2;
 /// The most tasks that a fast worker starts ahead.
 const STARTED_AHEAD_MAX: usize = 8;
-/// The fewest tasks leased beyond the started ones. They tell the reader which window to prefetch.
+/// The fewest tasks leased beyond the started ones. They tell the reader which shuffle buffer to prefetch.
 const LEASED_AHEAD: u32 = 2;
 
 /// The lease state of one worker.
@@ -43,7 +43,7 @@ pub(super) struct TaskLeases {
     ahead: Vec<u32>,
     offsets: Vec<v1::TaskOffset>,
     has_pending: bool,
-    window_tasks: u32,
+    buffer_tasks: u32,
     /// Number of tasks that this worker has completed recently.
     pace: u32,
     slow: bool,
@@ -101,7 +101,7 @@ impl TaskLeases {
             ahead: Vec::new(),
             offsets: Vec::new(),
             has_pending: view.pending > 0,
-            window_tasks: view.plan.as_ref().map_or(1, |plan| plan.window_tasks),
+            buffer_tasks: view.plan.as_ref().map_or(1, |plan| plan.buffer_tasks),
             pace: 0,
             slow: false,
             waiting_since: None,
@@ -225,9 +225,9 @@ impl TaskLeases {
             (true, Some(_)) if self.releasing.is_empty() => 1,
             (true, _) => 0,
         };
-        // Prefetching starts late in the first window, because workers that are still joining would
+        // Prefetching starts late in the first shuffle buffer, because workers that are still joining would
         // take the second one.
-        let ahead = (self.own.done as u32).min(self.window_tasks).max(LEASED_AHEAD);
+        let ahead = (self.own.done as u32).min(self.buffer_tasks).max(LEASED_AHEAD);
         v1::AdvanceTaskQueueRequest {
             generation: self.generation,
             sequence: self.sequence,
@@ -441,7 +441,7 @@ mod tests {
             epochs: 1,
             seed: 0,
             shuffled: true,
-            window_tasks: 16,
+            buffer_tasks: 16,
             shape: Default::default(),
             batch_size: 1,
         };
@@ -483,7 +483,7 @@ mod tests {
                 epochs: 1,
                 seed: 0,
                 shuffled: false,
-                window_tasks: 1,
+                buffer_tasks: 1,
                 shape: Default::default(),
                 batch_size: 1,
             };

@@ -218,7 +218,7 @@ impl Reader {
         reader.seek(task.origin().1, offset)?;
         let marks = marks.of(shared, task, None)?;
         let batch_size = self.read_options.batch_size;
-        // In a regular task, every batch is full, except for the last one of a window.
+        // In a regular task, every batch is full, except for the last one of a shuffle buffer.
         let is_aligned = |slot: u64| slot.is_multiple_of(batch_size as u64);
         let is_regular = is_aligned(task.layout.batch_size().into())
             && is_aligned(offset)

@@ -40,7 +40,7 @@ impl Data {
     pub(super) fn new(is_stream: bool, starts_at_end: bool) -> Self {
         let mut plan = Plan::stream("simulated".into(), BATCH_SIZE);
         if !is_stream {
-            plan = Plan { tasks: EPOCH_TASKS, epochs: EPOCHS_MAX, window_tasks: 2, ..plan };
+            plan = Plan { tasks: EPOCH_TASKS, epochs: EPOCHS_MAX, buffer_tasks: 2, ..plan };
         }
         Self { plan, starts_at_end, records: Cell::new(EPOCH_RECORDS), has_ended: Cell::new(false) }
     }

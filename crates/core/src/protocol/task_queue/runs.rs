@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     fn files(data: &str) -> Plan {
-        Plan { tasks: 1, window_tasks: 1, ..Plan::stream(data.into(), 1) }
+        Plan { tasks: 1, buffer_tasks: 1, ..Plan::stream(data.into(), 1) }
     }
 
     fn after(first: Plan) -> TaskQueue {

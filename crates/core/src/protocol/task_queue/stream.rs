@@ -140,9 +140,9 @@ impl Plan {
             epochs: 1,
             seed: 0,
             shuffled: false,
-            window_tasks: 1,
+            buffer_tasks: 1,
             batch_size,
-            shape: super::WindowShape::default(),
+            shape: super::ShuffleShape::default(),
         }
     }
 

@@ -11,7 +11,7 @@ fn plan(tasks: u32, epochs: u64) -> Plan {
         epochs,
         seed: 1,
         shuffled: true,
-        window_tasks: 1,
+        buffer_tasks: 1,
         shape: Default::default(),
         batch_size: 1,
     }
@@ -128,8 +128,8 @@ fn only_idle_workers_steal_and_only_unstarted_tasks() {
 }
 
 #[test]
-fn windows_are_leased_whole_and_halved_for_late_workers() {
-    let mut task_queue = TaskQueue::new(Plan { window_tasks: 8, ..plan(16, 1) }, 1);
+fn buffers_are_leased_whole_and_halved_for_late_workers() {
+    let mut task_queue = TaskQueue::new(Plan { buffer_tasks: 8, ..plan(16, 1) }, 1);
     let mut lease = |number, request| {
         let leases = advance(&mut task_queue, number, request);
         (Vec::from_iter(leases.started), Vec::from_iter(leases.ahead))
@@ -139,13 +139,13 @@ fn windows_are_leased_whole_and_halved_for_late_workers() {
     assert_eq!(lease(3, wants(1, 2)), (vec![12], vec![13, 14, 15]));
     assert_eq!(lease(3, wants(5, 2)), (vec![12, 13, 14, 15], vec![]));
     let (started, ahead) = lease(3, Advance { waiting: true, ..wants(5, 2) });
-    assert_eq!((started[0], ahead), (10, vec![11]), "the worker stays in its window");
+    assert_eq!((started[0], ahead), (10, vec![11]), "the worker stays in its buffer");
 }
 
 #[test]
-fn windows_of_a_stripe_go_to_one_worker() {
-    let shape = WindowShape { stripe_windows: 3, ..WindowShape::default() };
-    let mut task_queue = TaskQueue::new(Plan { window_tasks: 2, shape, ..plan(10, 1) }, 1);
+fn buffers_of_a_stripe_go_to_one_worker() {
+    let shape = ShuffleShape { stripe_buffers: 3, ..ShuffleShape::default() };
+    let mut task_queue = TaskQueue::new(Plan { buffer_tasks: 2, shape, ..plan(10, 1) }, 1);
     assert!(advance(&mut task_queue, 1, wants(1, 1)).ahead.into_iter().eq(1..6));
     assert!(advance(&mut task_queue, 2, wants(1, 1)).ahead.into_iter().eq(7..10));
 }
@@ -294,7 +294,7 @@ fn invalid_parts_are_rejected_with_the_field_name() {
     assert_eq!(broken(|parts| parts.plan.tasks = TASKS_MAX + 1), "tasks");
     assert_eq!(broken(|parts| parts.plan.epochs = 0), "epochs");
     assert_eq!(broken(|parts| parts.plan.data.clear()), "data");
-    assert_eq!(broken(|parts| parts.plan.window_tasks = 2), "window_tasks");
+    assert_eq!(broken(|parts| parts.plan.buffer_tasks = 2), "buffer_tasks");
     assert_eq!(broken(|parts| parts.plan.batch_size = 0), "batch_size");
     assert_eq!(broken(|parts| _ = parts.offsets.insert(8, 1)), "offsets");
     assert_eq!(broken(|parts| parts.epoch = 4), "epoch");
@@ -477,8 +477,8 @@ fn random_request(task_queue: &TaskQueue, number: u64, seed: u64) -> Advance {
 #[test]
 fn shortcuts_agree_with_scanning_and_applying() {
     for seed in 0..100_u64 {
-        let window_tasks = 1 + (seed % 3) as u32;
-        let mut queue = TaskQueue::new(Plan { window_tasks, ..plan(6, 3) }, 1);
+        let buffer_tasks = 1 + (seed % 3) as u32;
+        let mut queue = TaskQueue::new(Plan { buffer_tasks, ..plan(6, 3) }, 1);
         for step in 0..300 {
             let number = 1 + crate::hash::mix64(seed << 16 | step) % 4;
             let id = session(number);

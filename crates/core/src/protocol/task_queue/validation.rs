@@ -231,7 +231,7 @@ mod tests {
             epochs,
             seed: 0,
             shuffled: false,
-            window_tasks: 1,
+            buffer_tasks: 1,
             shape: Default::default(),
             batch_size: 1,
         };

@@ -1,4 +1,4 @@
-//! Keeps local copies of the row groups that a stripe of windows reads from a bucket.
+//! Keeps local copies of the row groups that a stripe of shuffle buffers reads from a bucket.
 
 use std::collections::HashMap;
 use std::io;

@@ -42,7 +42,7 @@ async fn worker_that_keeps_sending_nan_is_named_and_evicted() {
         epochs: 1,
         seed: 0,
         shuffled: false,
-        window_tasks: 1,
+        buffer_tasks: 1,
         shape: Default::default(),
         batch_size: 1,
     };

@@ -1,4 +1,4 @@
-//! Decodes and shuffles a window on a thread of its own, while the previous one is trained.
+//! Decodes and shuffles a buffer on a thread of its own, while the previous one is trained.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -6,24 +6,24 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use super::{TaskReader, permutation};
 use crate::{Batches, Encoded, Encoder, Error, Result, prefetching};
 
-/// The rows of a window, as a sequence of blocks. Most windows have a single block.
-pub(super) struct Window {
+/// The rows of a buffer, as a sequence of blocks. Most buffers have a single block.
+pub(super) struct ShuffleBuffer {
     pub(super) number: u32,
-    /// The latest block. It is empty before the first [`Window::advance`].
+    /// The latest block. It is empty before the first [`ShuffleBuffer::advance`].
     pub(super) block: Encoded,
     blocks_read: u64,
     /// Delivers the blocks and then `None`. It is unset after the last block.
     blocks: Option<Receiver<Option<Result<Encoded>>>>,
-    /// The window's first file, for errors.
+    /// The buffer's first file, for errors.
     file: String,
     /// The thread opens no further split once this is dropped.
     _wanted: Arc<()>,
 }
 
-impl Window {
+impl ShuffleBuffer {
     pub(super) fn open(reader: &TaskReader, number: u32) -> Result<Self> {
         let Some(splits) = reader.splits.get(number as usize) else {
-            return Err(Error::file("the dataset", format!("an epoch has no window {number}")));
+            return Err(Error::file("the dataset", format!("an epoch has no buffer {number}")));
         };
         let file = splits.first().map(|split| split.file.clone()).unwrap_or_default();
         let dataset = reader.dataset.planned(splits).unwrap_or_else(|| reader.dataset.clone());
