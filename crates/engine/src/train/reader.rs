@@ -143,7 +143,7 @@ impl Reader {
         let splits = self.dataset.splits()?;
         let order = SplitOrder::new(self.dataset.fingerprint()?, &splits);
         let splits = splits.into_iter().take(range.end).skip(range.start).collect();
-        let schema = self.layout.schema.clone();
+        let schema = Schema::clone(&self.layout.schema);
         for encoded in read_epoch(self.dataset.clone(), schema, splits, options)? {
             let mut encoded = encoded?;
             encoded.is_leftover = encoded.slots() < batch_size;
