@@ -192,7 +192,7 @@ impl LoopEnd {
 
 /// See [`downpour_engine::BestScore`].
 #[derive(Clone)]
-#[pyclass(frozen, get_all, skip_from_py_object, module = "downpour._native")]
+#[pyclass(frozen, get_all, module = "downpour._native")]
 pub(crate) struct BestScore {
     metric: String,
     maximize: bool,
@@ -211,7 +211,7 @@ impl From<downpour_engine::BestScore> for BestScore {
 
 /// See [`LoopReport`](downpour_engine::LoopReport).
 #[derive(Clone)]
-#[pyclass(frozen, get_all, skip_from_py_object, module = "downpour._native")]
+#[pyclass(frozen, get_all, module = "downpour._native")]
 pub(crate) struct LoopTiming {
     reading: f64,
     waiting: f64,

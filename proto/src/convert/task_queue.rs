@@ -129,7 +129,7 @@ impl v1::AdvanceTaskQueueResponse {
         view.validation.iter_mut().for_each(|validation| validation.awaited.clear());
         let offset = |&position| v1::TaskOffset { position, rows: task_queue.offset(position) };
         if let Some(stream) = &mut view.stream {
-            stream.buffers.drain(..stream.buffers.len().saturating_sub(RESPONSE_BUFFERS));
+            stream.windows.drain(..stream.windows.len().saturating_sub(RESPONSE_BUFFERS));
         }
         let stream = task_queue.stream();
         let definition = |position| stream?.definitions.get_key_value(position).map(Into::into);

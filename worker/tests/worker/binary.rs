@@ -390,7 +390,7 @@ fn changed_schema_is_rejected_and_changes_nothing() {
         assert!(error.contains("feature `user`") && error.contains("\"people\""), "{error}");
     }
     let after = cluster.status();
-    assert_eq!(after.labels, before.labels);
+    assert_eq!(after.properties, before.properties);
     assert_eq!(after.view.unwrap().variables, before.view.unwrap().variables);
     let evaluated = format!("evaluate {job} --schema @schema.toml --data @test.csv");
     assert_eq!(report(&cluster.worker(&evaluated))["auc"], auc);

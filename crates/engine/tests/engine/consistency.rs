@@ -74,7 +74,7 @@ fn workers_stay_within_the_bounds_of_each_mode() -> TestResult {
             cluster.job(&format!("job-{number}")).options(&options)?.open()
         };
         let mut jobs = vec![open(0)?];
-        jobs[0].set_consistency(&mode.parse()?)?;
+        jobs[0].connection().set_consistency(&mode.parse()?)?;
         for index in 1..WORKERS {
             jobs.push(open(index)?);
         }

@@ -167,8 +167,8 @@ fn interrupted_warm_start_is_redone_while_others_wait() {
     let values: Vec<f32> = (0..keys.len() * 8).map(|n| n as f32).collect();
     let old = cluster.job("old").options(&with_shards(1)).unwrap().open().unwrap();
     let table = old.table("t", Table::dim(8)).unwrap();
-    assert!(old.assign_rows(&table, &[1], &[f32::NAN; 8]).is_err());
-    old.assign_rows(&table, &keys, &values).unwrap();
+    assert!(old.variables().assign_rows(&table, &[1], &[f32::NAN; 8]).is_err());
+    old.variables().assign_rows(&table, &keys, &values).unwrap();
 
     // The first worker claims the copy and fails, because it lacks the table.
     let options = JobOptions { warm_start: Some("job:old".into()), ..with_shards(3) };
