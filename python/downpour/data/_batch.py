@@ -4,7 +4,7 @@ import copy
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn
 
 import numpy as np
 import torch
@@ -102,7 +102,10 @@ class Batch:
         #: The loader's number for the batch, which copies on other devices keep.
         self.number = number
         #: A number that identifies the data, and each sample's position in it before the shuffle.
-        self.order: tuple[int, NDArray[np.integer]] = columns.order or (0, np.zeros(size, np.uint64))
+        self.order: tuple[int, NDArray[np.integer]] = columns.order or (
+            0,
+            np.zeros(size, np.uint64),
+        )
         lengths = columns.lengths.reshape(len(names), size)
         self._starts: list[int] = [0, *lengths.sum(1).cumsum().tolist()]
         self.longest: list[int] = lengths.max(1).tolist()
