@@ -182,7 +182,8 @@ impl Job {
         shards: Vec<Shard>,
         workers: Vec<Worker>,
     ) -> Self {
-        // Properties hold the model and the paths of its data, and the dashboard has no access control.
+        // Properties hold the model and the paths of its data, and the dashboard has no access
+        // control.
         status.properties.clear();
         let validation = wire.task_queue.as_ref().and_then(|queue| queue.validation.as_ref());
         let is_working = |worker: &Worker| worker.status.kind == "worker" && worker.state != "idle";

@@ -84,8 +84,8 @@ pub(crate) async fn current_model(
     }
 }
 
-/// Returns the job's ownership of a location. If the job has never had one, it takes the location over:
-/// as a restore if it came from there, and otherwise as `takeover`.
+/// Returns the job's ownership of a location. If the job has never had one, it takes the location
+/// over: as a restore if it came from there, and otherwise as `takeover`.
 ///
 /// # Errors
 /// Fails with [`Failure::TakenOver`] if the job has lost the location, or if another cluster has

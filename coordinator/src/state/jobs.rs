@@ -209,8 +209,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Sets a property, or removes it if the value is empty. Acts as a compare-and-swap if `expected`
-    /// is set.
+    /// Sets a property, or removes it if the value is empty. Acts as a compare-and-swap if
+    /// `expected` is set.
     pub(super) fn set_property(&mut self, id: JobId, change: PropertyChange) -> Outcome {
         let job = self.job(id)?;
         let name = &job.view.spec.name;

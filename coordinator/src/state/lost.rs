@@ -177,9 +177,9 @@ impl State {
     ///
     /// Unfinished initializations are revoked, because some of their values may be lost. An open
     /// checkpoint is aborted, because it may contain rolled-back pushes. Once all shards have been
-    /// rolled back to this checkpoint, in one command or several, the properties and the task queue are
-    /// rolled back too. A shard that was saved when its server stopped loses nothing, so it does
-    /// not count. The properties that name attachments are rolled back with shard 0 instead.
+    /// rolled back to this checkpoint, in one command or several, the properties and the task queue
+    /// are rolled back too. A shard that was saved when its server stopped loses nothing, so it
+    /// does not count. The properties that name attachments are rolled back with shard 0 instead.
     pub(super) fn roll_back(&mut self, plan: RollbackPlan) -> Outcome {
         let RollbackPlan {
             job: id,

@@ -67,8 +67,9 @@ impl Repository {
         }
     }
 
-    /// Returns the properties of a checkpoint, without those that name a missing or damaged attachment.
-    /// Older checkpoints share that file, so refusing this one would lose the weights of all.
+    /// Returns the properties of a checkpoint, without those that name a missing or damaged
+    /// attachment. Older checkpoints share that file, so refusing this one would lose the weights
+    /// of all.
     ///
     /// # Errors
     /// Fails if the store cannot be read.

@@ -19,7 +19,8 @@ pub struct History<'a> {
     job: &'a str,
     /// The names that are still to be visited, oldest first.
     names: Vec<CheckpointName>,
-    /// The ownership of the epoch that is being visited. Checkpoints that were copied here have none.
+    /// The ownership of the epoch that is being visited. Checkpoints that were copied here have
+    /// none.
     ownership: Option<Ownership>,
     end: Option<CheckpointName>,
     has_yielded: bool,

@@ -11,8 +11,9 @@
 //! end unless the file's checksum matches the manifest. Neither direction makes a temporary copy.
 //! Exports and warm starts use a [`chain::ChainReader`], which yields each row only once.
 //!
-//! An [`ownership`] names the one job that may write to a location, and records its restore or fresh
-//! start. The ownership records define the [`history`] from which a resume or a model server takes its model.
+//! An [`ownership`] names the one job that may write to a location, and records its restore or
+//! fresh start. The ownership records define the [`history`] from which a resume or a model server
+//! takes its model.
 //!
 //! This crate does not depend on servers or coordinators, which decide when to take a checkpoint
 //! and from which snapshot.

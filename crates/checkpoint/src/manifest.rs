@@ -31,7 +31,8 @@ pub const CHAIN_MAX: usize = 256;
 /// needs it. `downpour_model::properties` declares all properties.
 pub const BEST_PROPERTY: &str = "best-validation";
 
-/// The key of the job property that says what the weights mean. A return to the best model keeps it.
+/// The key of the job property that says what the weights mean. A return to the best model keeps
+/// it.
 pub const DESCRIPTION_PROPERTY: &str = "features/0";
 
 /// Returns the value of [`BEST_PROPERTY`] for a validation phase of the training data `data`.
@@ -51,7 +52,8 @@ pub struct Manifest {
     pub job: JobSpec,
     /// The random ID of the job's life. A fresh start draws a new one, and a restore keeps it.
     pub life: String,
-    /// The epoch of the [ownership](crate::ownership::Ownership) under which the checkpoint was written.
+    /// The epoch of the [ownership](crate::ownership::Ownership) under which the checkpoint was
+    /// written.
     pub writer_epoch: u64,
     /// The job's variables, in order of definition.
     pub variables: Vec<Variable>,

@@ -1,7 +1,9 @@
-//! The ownership records that name the writer of a job's location (docs/internals/protocol.md 8.11).
+//! The ownership records that name the writer of a job's location (docs/internals/protocol.md
+//! 8.11).
 //!
-//! An ownership record is a small file beside the job's checkpoints, with the *writer epoch* in its name. Files
-//! are create-only, so only one of two writers can take an epoch. The records are never deleted.
+//! An ownership record is a small file beside the job's checkpoints, with the *writer epoch* in its
+//! name. Files are create-only, so only one of two writers can take an epoch. The records are never
+//! deleted.
 
 use std::io;
 
@@ -192,8 +194,9 @@ impl Repository {
         self.create_ownership(job, ownership).await
     }
 
-    /// Stops the writer of `previous`, which must be the newest ownership, but keeps its history. From
-    /// then on, the current model includes every save that this writer has reported as complete.
+    /// Stops the writer of `previous`, which must be the newest ownership, but keeps its history.
+    /// From then on, the current model includes every save that this writer has reported as
+    /// complete.
     ///
     /// # Errors
     /// See [`Repository::take_over`].

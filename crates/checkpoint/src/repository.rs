@@ -177,7 +177,8 @@ impl Repository {
     }
 
     /// Returns the current model: the first checkpoint in the job's [`History`] whose manifest is
-    /// valid and whose files [exist](Repository::check_files). Logs a warning for each one it skips.
+    /// valid and whose files [exist](Repository::check_files). Logs a warning for each one it
+    /// skips.
     ///
     /// # Errors
     /// Fails if there is no checkpoint ([`Error::Missing`]), all checkpoints are damaged, or the

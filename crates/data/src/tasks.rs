@@ -1,8 +1,8 @@
 //! Divides an epoch into tasks, and reads them (docs/internals/protocol.md 7.7).
 //!
-//! The splits of a dataset are dealt into *shuffle buffers*, so that each buffer has splits from all over
-//! the data. The rows of a buffer are shuffled together, and each of its tasks is a range of whole
-//! batches of the result. The rows of a task and their order thus depend only on the
+//! The splits of a dataset are dealt into *shuffle buffers*, so that each buffer has splits from
+//! all over the data. The rows of a buffer are shuffled together, and each of its tasks is a range
+//! of whole batches of the result. The rows of a task and their order thus depend only on the
 //! [`TaskLayout`], the epoch and the task's position.
 //!
 //! Tasks can be small and well mixed, and yet a worker that trains a whole buffer decodes each

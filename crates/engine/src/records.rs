@@ -1,4 +1,5 @@
-//! The records that a job stores beside its variables, in the properties of [`downpour_model::properties`].
+//! The records that a job stores beside its variables, in the properties of
+//! [`downpour_model::properties`].
 //!
 //! Each record has one type here that reads and changes it.
 

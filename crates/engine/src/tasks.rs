@@ -357,7 +357,8 @@ impl Tasks {
         }
     }
 
-    /// Returns the first task outside the shuffle buffer of `task` that the reader will probably get.
+    /// Returns the first task outside the shuffle buffer of `task` that the reader will probably
+    /// get.
     pub(crate) fn upcoming(&self, task: NextTask) -> Option<u32> {
         let state = self.state();
         let buffer = task.layout.buffer(task.position);

@@ -199,8 +199,8 @@ impl TrainBuilder {
     ///
     /// # Errors
     /// Fails if the features or options are invalid, if the data cannot be opened or fails its
-    /// [checks](TrainBuilder::label_use), if the data differs from that of the job's other workers, or
-    /// if every variable is frozen or has a learning rate of 0. The job is then unchanged.
+    /// [checks](TrainBuilder::label_use), if the data differs from that of the job's other workers,
+    /// or if every variable is frozen or has a learning rate of 0. The job is then unchanged.
     pub fn start(mut self) -> Result<Steps> {
         // The order of the steps, and why:
         //

@@ -230,8 +230,8 @@ impl Client {
         )
     }
 
-    /// Returns the run of the job with this name and these properties, if it has one on this server.
-    /// A job that was restored under another name does not have the run of the original.
+    /// Returns the run of the job with this name and these properties, if it has one on this
+    /// server. A job that was restored under another name does not have the run of the original.
     ///
     /// # Errors
     /// Fails as [`Client::experiment`] does.

@@ -17,8 +17,8 @@ pub struct RunLink {
 }
 
 impl RunLink {
-    /// Returns the link in the properties of a job or checkpoint. One that cannot be read is ignored,
-    /// so that a worker replaces it.
+    /// Returns the link in the properties of a job or checkpoint. One that cannot be read is
+    /// ignored, so that a worker replaces it.
     pub fn of(properties: &impl PropertyMap) -> Option<Self> {
         RUN_LINK.get(properties).ok().flatten()
     }

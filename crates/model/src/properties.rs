@@ -1,12 +1,12 @@
 //! The properties of a job: the facts that it stores beside its variables.
 //!
 //! To the coordinators, a property is a text that workers set, or change by compare-and-set. Every
-//! checkpoint has a copy of all properties. This module declares each property and its type. The engine
-//! sends the changes.
+//! checkpoint has a copy of all properties. This module declares each property and its type. The
+//! engine sends the changes.
 //!
 //! The record of the model is [`DESCRIPTION`] with [`GRAPH`]. That of the data is [`TRAINING_DATA`]
-//! with [`RUN_FILES`], [`INVENTORY`] and [`INHERITED_POSITIONS`]. Each has one small property, which
-//! changes by compare-and-set. The others are attachments, which need a property each.
+//! with [`RUN_FILES`], [`INVENTORY`] and [`INHERITED_POSITIONS`]. Each has one small property,
+//! which changes by compare-and-set. The others are attachments, which need a property each.
 //!
 //! The properties are statics, because a constant would compile its parser into every user.
 
@@ -210,7 +210,8 @@ impl<T> Property<T> {
         (self.parse)(text).map_err(|problem| unreadable(self.key, &problem))
     }
 
-    /// Converts a value to the property's text. `None` becomes the empty text, which removes a property.
+    /// Converts a value to the property's text. `None` becomes the empty text, which removes a
+    /// property.
     #[must_use]
     pub fn print(self, value: Option<&T>) -> String {
         value.map(self.print).unwrap_or_default()

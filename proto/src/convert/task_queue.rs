@@ -13,7 +13,7 @@ use crate::{Invalid, v1};
 /// Maximum long-poll time that a worker may request, in milliseconds.
 const WAIT_MS_MAX: u64 = 1000;
 /// The number of quality windows that a worker gets with each response.
-const RESPONSE_BUFFERS: usize = 4;
+const RESPONSE_WINDOWS: usize = 4;
 
 impl From<&Plan> for v1::TaskQueuePlan {
     fn from(plan: &Plan) -> Self {
@@ -129,7 +129,7 @@ impl v1::AdvanceTaskQueueResponse {
         view.validation.iter_mut().for_each(|validation| validation.awaited.clear());
         let offset = |&position| v1::TaskOffset { position, rows: task_queue.offset(position) };
         if let Some(stream) = &mut view.stream {
-            stream.windows.drain(..stream.windows.len().saturating_sub(RESPONSE_BUFFERS));
+            stream.windows.drain(..stream.windows.len().saturating_sub(RESPONSE_WINDOWS));
         }
         let stream = task_queue.stream();
         let definition = |position| stream?.definitions.get_key_value(position).map(Into::into);

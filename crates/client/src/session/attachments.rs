@@ -10,8 +10,8 @@ use crate::session::Session;
 use crate::session::primaries::{Primaries, Primary};
 
 impl Session {
-    /// Stores `content` of any size with the job, and sets the property `key` to its name. Nothing is
-    /// sent if the job has this content already. It is freed once no property names it.
+    /// Stores `content` of any size with the job, and sets the property `key` to its name. Nothing
+    /// is sent if the job has this content already. It is freed once no property names it.
     ///
     /// # Errors
     /// Fails if the servers have no memory for it, the session has ended, or the cluster does not

@@ -1,7 +1,7 @@
 //! Attachments: immutable bytes that belong to a job (docs/internals/protocol.md 8.14).
 //!
-//! A property names an attachment by having its name as the value. The coordinators keep only names,
-//! and one shard keeps the bytes.
+//! A property names an attachment by having its name as the value. The coordinators keep only
+//! names, and one shard keeps the bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

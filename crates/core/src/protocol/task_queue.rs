@@ -6,9 +6,9 @@
 //! before `next` that are neither leased nor returned. A position beyond the last one stands for
 //! the rest of a task of an earlier epoch: `position + n * tasks` is from `n` epochs ago.
 //!
-//! Consecutive tasks form a *shuffle buffer*, which a worker must decode completely to train any of them.
-//! One or more consecutive buffers form a *stripe*, whose data a worker downloads once. The queue
-//! therefore leases whole stripes, and divides one only when no task is pending.
+//! Consecutive tasks form a *shuffle buffer*, which a worker must decode completely to train any of
+//! them. One or more consecutive buffers form a *stripe*, whose data a worker downloads once. The
+//! queue therefore leases whole stripes, and divides one only when no task is pending.
 //!
 //! [`TaskQueue::advance`] first leases a task to a session *ahead*, when it can still be
 //! reassigned. It then marks the task as *started*, after which it stays with the session until

@@ -61,7 +61,8 @@ pub struct ColumnSpec {
     /// stops. Default: no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_missing: Option<f64>,
-    /// Whether training warns if the column drifts, and stops if it changes its form. Default: true.
+    /// Whether training warns if the column drifts, and stops if it changes its form. Default:
+    /// true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<bool>,
 }

@@ -120,7 +120,7 @@ fn steady_and_unchecked_inputs_give_no_warning() {
 }
 
 #[test]
-fn an_input_is_reported_once_until_it_recovers_and_three_times_at_most() {
+fn input_is_reported_once_per_change_and_three_times_at_most() {
     let schema = schema("");
     let profile = profile(&schema);
     let sound = period(&schema, 1, SOUND);

@@ -13,7 +13,8 @@ use downpour_proto::v1;
 const STARTED_AHEAD: u32 = 2;
 /// The most tasks that a fast worker starts ahead.
 const STARTED_AHEAD_MAX: usize = 8;
-/// The fewest tasks leased beyond the started ones. They tell the reader which shuffle buffer to prefetch.
+/// The fewest tasks leased beyond the started ones. They tell the reader which shuffle buffer to
+/// prefetch.
 const LEASED_AHEAD: u32 = 2;
 
 /// The lease state of one worker.
@@ -225,8 +226,8 @@ impl TaskLeases {
             (true, Some(_)) if self.releasing.is_empty() => 1,
             (true, _) => 0,
         };
-        // Prefetching starts late in the first shuffle buffer, because workers that are still joining would
-        // take the second one.
+        // Prefetching starts late in the first shuffle buffer, because workers that are still
+        // joining would take the second one.
         let ahead = (self.own.done as u32).min(self.buffer_tasks).max(LEASED_AHEAD);
         v1::AdvanceTaskQueueRequest {
             generation: self.generation,

@@ -18,7 +18,7 @@ pub(super) const ITEMS_MAX: usize = 10_000;
 const FIELDS: &str =
     "user, similar_to, k, filter, exclude, candidates, ranker, retrieve, output and attributes";
 
-/// What to recommend. `docs/guides/recommend.md` describes the fields.
+/// What to recommend. `docs/reference/serving.md` describes the fields.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
     pub(super) user: Map<String, Value>,
