@@ -119,11 +119,11 @@ fn seeds() -> Vec<Vec<u8>> {
     let read = |name: &str| {
         let fixtures =
             concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/psctl/tests/fixtures/format-1");
-        let path = format!("{fixtures}/checkpoints/adult/20261226T044240-281-f7afce68/{name}");
+        let path = format!("{fixtures}/checkpoints/adult/20270103T111028-697-9ac61d5c/{name}");
         std::fs::read(path).expect("the fixture exists")
     };
     let stored = read("manifest.json");
-    let shard = read("shard-00000.e1.n1235.a1.safetensors");
+    let shard = read("shard-00000.e1.n309.a1.safetensors");
     let mut json: Value = serde_json::from_slice(&stored).expect("a manifest");
     let manifest = &mut json["manifest"];
     let mut seeds = vec![[manifest.to_string().into(), parts(&shard)].concat(), stored];
