@@ -94,8 +94,8 @@ pub use downpour_model::signature::{self, OutputKind, Signature};
 pub use error::{Error, NonFinite, Result};
 pub use job::{Import, ImportOptions, Job};
 pub use lifecycle::{
-    CheckpointId, Checkpointer, Checkpoints, JobBuilder, ModelVersion, Piece, SavedModel,
-    SavedVariable, VariableShape, WarmStart,
+    CheckpointId, Checkpointer, JobBuilder, ModelVersion, Piece, SavedModel, SavedVariable,
+    VariableShape,
 };
 pub use loss::Targets;
 pub use records::{DataRecord, ModelRecord};

@@ -15,9 +15,10 @@ use downpour_core::setting::Setting;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::lifecycle::{Checkpoints, WarmStart};
 use crate::{
-    Checkpoints, Cluster, Error, Every, JobBuilder, Plateau, Result, Start, StreamOptions,
-    Streaming, TrainBuilder, Validation, WarmStart,
+    Cluster, Error, Every, JobBuilder, Plateau, Result, Start, StreamOptions, Streaming,
+    TrainBuilder, Validation,
 };
 
 /// How a worker joins a job. See [`JobBuilder::options`].

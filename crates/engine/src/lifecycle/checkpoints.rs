@@ -13,7 +13,7 @@ use crate::spec::Every;
 
 /// The checkpoint location, schedule and retention of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Checkpoints {
+pub(crate) struct Checkpoints {
     /// The checkpoint location: a directory or `s3://bucket/prefix`. Servers and coordinators must
     /// be able to access it.
     pub to: String,

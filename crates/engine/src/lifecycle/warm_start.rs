@@ -33,7 +33,7 @@ const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where a new job's variables start from. See [`JobOptions`](crate::options::JobOptions).
 #[derive(Clone, Debug, Default)]
-pub struct WarmStart {
+pub(crate) struct WarmStart {
     /// A job, checkpoint or export, as for [`Cluster::saved_model`](crate::Cluster::saved_model).
     pub source: String,
     /// The variables to take: names in which `*` matches any text. A pattern that starts with `!`
