@@ -6,6 +6,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use downpour_checkpoint::ownership::{Ownership, Takeover, Writer};
 use downpour_checkpoint::repository::Repository;
+use downpour_core::protocol::claims::{Claim, Work};
 use tempfile::TempDir;
 
 use crate::support::{JOB, checkpoint, store_in};
@@ -108,7 +109,8 @@ async fn retention_counts_only_whole_models_of_the_history() {
     let new = location.ownership("a", Takeover::Restore(name(2))).await;
     location.save(&new, &[4, 5]).await;
     let mut unfinished = location.repository.manifest(JOB, &name(5)).await.unwrap();
-    unfinished.properties.insert("imports".into(), r#"{"t":null}"#.into());
+    let import = (Work::Import("t".into()), Claim::new(1, String::new()));
+    unfinished.claims = [import].into_iter().collect();
     location.overwrite(5, &unfinished.to_json());
     let plan = location.repository.plan_retention(JOB, 2, &[], Some(&name(5))).await.unwrap();
     assert_eq!(plan.kept, [2, 4, 5].map(name));
