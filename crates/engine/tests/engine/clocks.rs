@@ -11,8 +11,8 @@ use std::thread::ScopedJoinHandle;
 
 use downpour_core::id::JobId;
 use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_engine::Sgd;
 use downpour_engine::options::TrainOptions;
-use downpour_engine::{OnNonFinite, Sgd, Steps};
 use downpour_local::testing::wait_until;
 
 use crate::support::{Counts, TestCluster, connect, ones, push_ones, unshuffled, wait};
@@ -46,14 +46,6 @@ fn train_shared(cluster: &TestCluster, data: &str, depth: usize, epochs: u64) {
     worker.finish();
 }
 
-/// Starts a loop on batches with these keys, so that the test decides what each worker trains.
-fn start_on(worker: &Counts, batches: impl Iterator<Item = Vec<u64>>, depth: usize) -> Steps {
-    let tables = std::slice::from_ref(&worker.table);
-    let (feed, steps) = worker.job.fed_loop(tables, Some(depth), OnNonFinite::Stop).unwrap();
-    batches.for_each(|keys| feed.send(vec![keys]));
-    steps
-}
-
 /// Checks that a fast worker reaches its maximum lead over a slow one and never exceeds it.
 fn check_bounded_lead(depth: usize) {
     const STEPS: u64 = 8;
@@ -66,7 +58,7 @@ fn check_bounded_lead(depth: usize) {
     let fast = AtomicU64::new(0);
     let slow = AtomicU64::new(0);
     let joined = Barrier::new(2);
-    let steps = |worker: &Counts| start_on(worker, (0..STEPS).map(|key| vec![key]), depth);
+    let steps = |worker: &Counts| worker.start_on((0..STEPS).map(|key| vec![key]), depth);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let counts = cluster.worker();
@@ -121,7 +113,7 @@ fn train_in_lockstep(consistency: &Consistency, steps: u64) -> [f32; 3] {
     let trained = |own: u64| {
         let worker = cluster.worker();
         let weight = worker.job.dense(&shapes, &[&[0.0]], Sgd::lr(1.0)).unwrap()[0].0;
-        let mut own_steps = start_on(&worker, (0..steps).map(|_| vec![own, 9]), 2);
+        let mut own_steps = worker.start_on((0..steps).map(|_| vec![own, 9]), 2);
         let mut step = own_steps.next().unwrap();
         // Both workers must join before the first round ends.
         joined.wait();
@@ -225,7 +217,7 @@ fn abandoned_loop_does_not_block_others_and_pause_resumes() {
     let counts = cluster.job_in(&Consistency::all(SYNC));
     let data = cluster.tasks(40, 1);
     // This worker abandons its loop but keeps its session open.
-    let mut left = start_on(&counts, (0..40).map(|key| vec![key]), 2);
+    let mut left = counts.start_on((0..40).map(|key| vec![key]), 2);
     let step = left.next().unwrap().expect("a step");
     std::thread::scope(|scope| {
         let other = scope.spawn(|| train_shared(&cluster, &data, 1, 1));

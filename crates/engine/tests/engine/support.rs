@@ -7,7 +7,8 @@ use downpour_client::Coordinators;
 use downpour_engine::batch::TableGradient;
 use downpour_engine::options::{JobOptions, TrainOptions};
 use downpour_engine::{
-    CancellationToken, Cluster, Features, Init, Job, Paths, Sgd, Step, Steps, Table, TableHandle,
+    CancellationToken, Cluster, Features, Init, Job, OnNonFinite, Paths, Sgd, Step, Steps, Table,
+    TableHandle,
 };
 use downpour_local::testing::{run, wait_for};
 use downpour_local::{LocalCluster, Options, binary};
@@ -166,6 +167,14 @@ impl Counts {
     pub(crate) fn start(&self, data: &str, options: &TrainOptions) -> Steps {
         let builder = self.job.train(Paths::new([data]), self.features());
         builder.options(options).unwrap().start().unwrap()
+    }
+
+    /// Starts a loop on batches with these keys, so that the test decides what a worker trains.
+    pub(crate) fn start_on(&self, batches: impl Iterator<Item = Vec<u64>>, depth: usize) -> Steps {
+        let tables = std::slice::from_ref(&self.table);
+        let (feed, steps) = self.job.fed_loop(tables, Some(depth), OnNonFinite::Stop).unwrap();
+        batches.for_each(|keys| feed.send(vec![keys]));
+        steps
     }
 
     /// Trains until the loop ends.
