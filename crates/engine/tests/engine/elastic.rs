@@ -404,7 +404,7 @@ fn dataset_panic_is_not_mistaken_for_end_of_data() {
     let error = start(["a", "a"]).err().expect("duplicate splits must be rejected").to_string();
     assert!(error.contains("twice"), "{error}");
     let mut steps = start(["a", "b"]).unwrap();
-    let error = steps.next().err().expect("the reader has failed").to_string();
+    let error = steps.next().map(drop).expect_err("the reader has failed").to_string();
     assert!(error.contains("panicked"), "{error}");
     drop(steps);
     assert_eq!(cluster.tasks_done(), 0);

@@ -70,7 +70,7 @@ fn next_with_open_step_at_end_of_epoch_is_an_error() {
     let counts = Counts::open(&cluster.cluster, "ahead");
     let mut steps = counts.start(&data, &at_depth(2));
     let step = steps.next().unwrap().expect("a step");
-    let error = steps.next().err().expect("there is no second batch").to_string();
+    let error = steps.next().map(drop).expect_err("there is no second batch").to_string();
     assert!(error.contains("the epoch cannot end without it"), "{error}");
     push_ones(step);
     assert!(steps.next().unwrap().is_none());
