@@ -63,6 +63,7 @@ def test_pytree_names_the_leaves():
 def test_dispatch_mode_sees_operators():
     class Names(_torch_private.TorchDispatchMode):
         def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            assert isinstance(func, _torch_private.Operator)
             seen.append(func.__name__)
             return func(*args, **(kwargs or {}))
 
