@@ -28,7 +28,6 @@ use crate::{
     Split,
 };
 use findings::Findings;
-pub(crate) use inputs::Input;
 use limits::MissingLimit;
 pub use tally::LargeValues;
 use tally::Tally;

@@ -34,6 +34,7 @@ pub mod encode;
 mod error;
 mod filter;
 pub mod generate;
+mod input;
 mod list_lengths;
 mod order;
 pub mod pool;

@@ -10,54 +10,6 @@ const ROWS_MIN: u64 = 100;
 /// In a stream, a smaller share of lists is taken for malformed records.
 const LIST_SHARE_MIN: f64 = 0.01;
 
-/// A feature, a column of numbers or a label.
-pub(crate) struct Input<'a> {
-    pub(crate) columns: Vec<&'a str>,
-    pub(super) place: Place,
-}
-
-/// Where a batch has the values of an [`Input`].
-#[derive(Clone, Copy)]
-pub(super) enum Place {
-    Feature(usize),
-    Number { index: usize, width: usize },
-    Label { index: usize, width: usize },
-}
-
-impl Place {
-    pub(super) fn is_missing(self, batch: &Encoded, row: usize) -> bool {
-        match self {
-            Self::Feature(index) => {
-                let offsets = &batch.features[index].offsets;
-                offsets[row] == offsets[row + 1]
-            }
-            Self::Number { index, width } => batch.missing_numbers[row * width + index],
-            Self::Label { index, width } => batch.labels[row * width + index].is_nan(),
-        }
-    }
-}
-
-impl<'a> Input<'a> {
-    /// Returns the features, the numbers and the labels, in the order of a drift report.
-    pub(crate) fn all(schema: &'a Schema) -> Vec<Self> {
-        let features = schema.features().iter().enumerate().map(|(index, feature)| Self {
-            columns: feature.columns(),
-            place: Place::Feature(index),
-        });
-        let numbers = schema.numbers().iter().enumerate();
-        let firsts = numbers.filter(|(_, number)| matches!(number.element, None | Some((0, _))));
-        let numbers = firsts.map(|(index, number)| Self {
-            columns: vec![&number.column],
-            place: Place::Number { index, width: schema.numbers().len() },
-        });
-        let labels = schema.labels().iter().enumerate().map(|(index, label)| Self {
-            columns: vec![&label.column],
-            place: Place::Label { index, width: schema.labels().len() },
-        });
-        features.chain(numbers).chain(labels).collect()
-    }
-}
-
 /// The forms of the inputs in the sampled rows.
 #[derive(Debug, Default)]
 pub(super) struct InputTally {

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::inputs::{Input, Place};
+use crate::input::{Input, Place};
 use crate::{Encoded, Error, Result, Schema, Split};
 
 /// The number of consecutive rows to which a limit applies.

@@ -9,7 +9,7 @@ use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Cause, Lookups, Profile, Report, Tally, share};
-use crate::check::Input;
+use crate::input::Input;
 use crate::{Encoded, Schema};
 
 /// The keys of a feature that a profile knows. They stand in for the rows of the model, which only
