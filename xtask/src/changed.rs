@@ -20,20 +20,20 @@ const STARTED: [(&str, &[&str]); 3] = [
 
 /// Files that are not compiled, with the steps that read them and the packages whose tests do.
 const READERS: [(&str, &[&str], &[&str]); 10] = [
-    ("README.md", &["site", "python"], &[WORKER]),
-    ("CHANGELOG.md", &["site"], &[]),
-    ("CONTRIBUTING.md", &["site"], &[]),
-    ("mkdocs.yml", &["site"], &[]),
-    ("docs/", &["site", "reference", "python"], &[WORKER, "downpour-data", "downpour-proto"]),
-    ("deploy/", &["site", "k8s", "python"], &["xtask"]),
+    ("README.md", &["python"], &[WORKER]),
+    ("CHANGELOG.md", &[], &[]),
+    ("CONTRIBUTING.md", &[], &[]),
+    ("mkdocs.yml", &[], &[]),
+    ("docs/", &["reference", "python"], &[WORKER, "downpour-data", "downpour-proto"]),
+    ("deploy/", &["k8s", "python"], &["xtask"]),
     ("findings/", &[], &[]),
-    ("python/downpour/", &["site", "python"], &[]),
-    ("python/examples/", &["site", "python"], &[]),
+    ("python/downpour/", &["python"], &[]),
+    ("python/examples/", &["k8s", "python"], &[]),
     ("python/tests/", &["python"], &[WORKER]),
 ];
 
-/// The steps that check every file, in a few seconds.
-const ALWAYS: [&str; 2] = ["fmt", "tidy"];
+/// The quick steps that any file can break. The docs site links to source files too.
+const ALWAYS: [&str; 3] = ["fmt", "tidy", "site"];
 /// The steps that compile or run the Rust packages.
 const RUST_STEPS: [&str; 5] = ["build", "reference", "test", "doctest", "doc"];
 
