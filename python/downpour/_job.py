@@ -23,19 +23,17 @@ from downpour._training._loader import (
 )
 from downpour._training._model import ExportArguments
 from downpour._training._optimizer import Optimizer, RuleSource
-from downpour._training._prefetch import OwnBatch, Prefetched, Unfinished
+from downpour._training._prefetch import BatchIds, OwnBatch, Prefetched, Unfinished
 from downpour._training._table import Table
 from downpour._training._trainer import TrainerSupport
 from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch
-from downpour.data._keys import Ids
 from downpour.data._schema import Schema, SchemaSource
 from downpour.data._signature import Outputs, Signature
 from downpour.data._source import Data, Source
 from downpour.data._stream import Stream, as_stream
 from downpour.errors import UsageError
-from downpour.nn._jagged import JaggedFeatures
 from downpour.nn._stamp import Checkpoint
 from downpour.optim import Adagrad, Adam
 
@@ -403,7 +401,7 @@ class Job:
     def prefetch(
         self,
         batches: Iterable[OwnBatch],
-        ids: Callable[[OwnBatch], Mapping[str, Ids] | JaggedFeatures],
+        ids: Callable[[OwnBatch], BatchIds],
         *,
         pipeline_depth: int | None = None,
     ) -> Iterable[OwnBatch]:

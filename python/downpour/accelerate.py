@@ -48,8 +48,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     ) -> torch.nn.Module:
         # This mode only leaves out DistributedDataParallel, which other models still need.
         is_shared = self._support.is_on_servers(model)
-        model = super().prepare_model(model, device_placement, evaluation_mode or is_shared)
-        return model
+        prepared: torch.nn.Module = super().prepare_model(
+            model, device_placement, evaluation_mode or is_shared
+        )
+        return prepared
 
     def prepare_optimizer(self, *args: object, **kwargs: object) -> torch.optim.Optimizer:
         self._support.check_optimizer()

@@ -77,7 +77,7 @@ class Validation:
     plateau_factor: float | None = None
     plateau_patience: int | None = None
     plateau_floor: float | None = None
-    predict: Callable[[Batch], object] | None = None
+    predict: Callable[[Batch], torch.Tensor | Mapping[str, torch.Tensor]] | None = None
 
 
 #: A worker's role in an evaluation that several divide, with the evaluation's ID.

@@ -49,7 +49,7 @@ class _Group:
         ]
         self.entry = {"params": params, **rule.options, **({} if name is None else {"name": name})}
 
-    def apply(self, entry: Mapping[str, object], model: AttachedModel, force: bool = False) -> None:
+    def apply(self, entry: Mapping[str, Any], model: AttachedModel, force: bool = False) -> None:
         """Sends the changes that a scheduler or the user has made to the group's `entry`."""
         options = {name: entry[name] for name in self.rule.options if name != "lr"}
         if any(value != self.rule.options[name] for name, value in options.items()):

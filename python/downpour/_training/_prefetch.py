@@ -11,11 +11,13 @@ import numpy as np
 
 from downpour import _native
 from downpour._training._model import AttachedModel
-from downpour.data._keys import Keys, flatten, is_nested, to_keys
+from downpour.data._keys import Ids, Keys, flatten, is_nested, to_keys
 from downpour.nn import EmbeddingBagCollection
-from downpour.nn._jagged import Jagged
+from downpour.nn._jagged import Jagged, JaggedFeatures
 
 OwnBatch = TypeVar("OwnBatch")
+#: The IDs of each table, or the input of an `EmbeddingBagCollection`.
+BatchIds = Mapping[str, Ids] | JaggedFeatures
 
 
 class ReadAhead(Generic[OwnBatch]):
@@ -73,7 +75,7 @@ class Prefetched(Generic[OwnBatch]):
 
     model: AttachedModel
     batches: Iterable[OwnBatch]
-    ids: Callable[[OwnBatch], object]
+    ids: Callable[[OwnBatch], BatchIds]
     depth: int | None
     unfinished: Unfinished
 
@@ -119,7 +121,7 @@ class Prefetched(Generic[OwnBatch]):
             raise ahead.error
 
 
-def _keys(model: AttachedModel, ids: object) -> list[Keys]:
+def _keys(model: AttachedModel, ids: BatchIds) -> list[Keys]:
     """Returns the keys of each of the model's tables, in the order in which modules ask."""
     keys = dict.fromkeys(model.tables, np.empty(0, np.int64))
     collections = [one for one in model.embeddings if isinstance(one, EmbeddingBagCollection)]

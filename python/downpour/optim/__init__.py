@@ -76,8 +76,10 @@ class Rule:
                 raise TypeError(f"{kind} has no option {name!r}; its options are {known}")
         _native.check_optimizer(self.definition())
 
-    def with_options(self, options: Mapping[str, _Option]) -> "Rule":
-        return type(self)(**{**self.options, **options})
+    def with_options(self, options: Mapping[str, object]) -> "Rule":
+        merged = self.options.copy()
+        merged.update(options)
+        return type(self)(**merged)
 
     def definition(self) -> tuple[str, dict[str, float], dict[str, str | float]]:
         values = {}
