@@ -94,7 +94,21 @@ fn optimizer(
     default_kind: OptimizerKind,
     default_rate: f32,
 ) -> anyhow::Result<OptimizerSpec> {
-    let spec = OptimizerSpec::new(options.optimizer.unwrap_or(default_kind).rule(default_rate));
+    use OptimizerKind::{Adagrad, Ftrl, Momentum, Nesterov, RmsProp, RowwiseAdagrad};
+    let kind = options.optimizer.unwrap_or(default_kind);
+    let has_momentum = matches!(kind, Momentum | Nesterov | RmsProp);
+    let has_accumulator = matches!(kind, Adagrad | RowwiseAdagrad);
+    for (key, value, is_used) in [
+        ("momentum", options.momentum, has_momentum),
+        ("initial_accumulator", options.initial_accumulator, has_accumulator),
+        ("ftrl_beta", options.ftrl_beta, kind == Ftrl),
+        ("ftrl_l1", options.ftrl_l1, kind == Ftrl),
+    ] {
+        let problem =
+            format!("[{table}]: `{key}` does not apply to this optimizer; change `optimizer`");
+        ensure!(value.is_none() || is_used, Usage(problem));
+    }
+    let spec = OptimizerSpec::new(kind.rule(default_rate));
     Ok(options.apply(spec).map_err(|problem| Usage(format!("[{table}]: {problem}")))?)
 }
 
@@ -121,8 +135,10 @@ mod tests {
     }
 
     #[test]
-    fn missing_or_unused_key_of_a_schedule_is_rejected() {
+    fn missing_or_unused_key_is_rejected() {
         for (keys, start) in [
+            ("dense.momentum=0.5", "[dense]: `momentum` does not apply"),
+            ("sparse.ftrl_l1=1", "[sparse]: `ftrl_l1` does not apply"),
             ("dense.lr_schedule=step", "[dense]: `lr_steps` is required"),
             ("sparse.lr_steps=5", "[sparse]: `lr_steps` requires"),
             ("sparse.lr_factor=0.5", "[sparse]: `lr_factor` requires"),

@@ -35,7 +35,7 @@ const UNPAGED_ROWS_MAX: u64 = 32;
 /// The measured memory of a server outside its chunks during training: code, buffers and the log.
 const PROCESS_BYTES: u64 = 36 << 20;
 
-/// The options of `downpour-worker train` that affect memory, with the same defaults.
+/// The settings of a job that affect memory, with the defaults of `downpour-worker train`.
 #[derive(Debug, clap::Args)]
 #[group(id = "job_options", multiple = true, requires = "schema")]
 #[command(next_help_heading = "Memory estimate")]
