@@ -3,6 +3,7 @@
 import inspect
 import os
 from collections.abc import MutableMapping
+from contextlib import ExitStack
 from typing import TypeVar
 
 import torch
@@ -43,6 +44,8 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
         super().__init__()
         self._job = job
         self._support = job.trainer_support
+        #: Gives the loaders their own look-ahead back, because they may outlive the trainer.
+        self._declarations = ExitStack()
 
     @property
     def root_device(self) -> torch.device:
@@ -80,8 +83,14 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
         # Lightning looks for the end of data without a length, unless the module fetches by itself.
         parameters = inspect.signature(self.lightning_module.training_step).parameters
         if isinstance(dataloader, Loader) and "dataloader_iter" not in parameters:
-            dataloader.look_ahead = 1
+            declared = dataloader.look_ahead
+            self._declarations.callback(setattr, dataloader, "look_ahead", declared)
+            dataloader.look_ahead = max(declared or 0, 1)
         return dataloader
+
+    def teardown(self) -> None:
+        self._declarations.close()
+        super().teardown()
 
     def barrier(self, name: str | None = None) -> None:
         self._support.barrier()

@@ -19,9 +19,15 @@ class _Inputs:
         self._is_resumed = is_resumed
 
     def __iter__(self) -> Iterator[dict[str, object]]:
-        for batch in self._loader:
-            self._is_resumed = False
-            yield {"batch": batch, "labels": batch.labels}
+        declared = self._loader.look_ahead
+        # The Trainer fetches all batches of a step at once, but none of the next step.
+        self._loader.look_ahead = declared or 0
+        try:
+            for batch in self._loader:
+                self._is_resumed = False
+                yield {"batch": batch, "labels": batch.labels}
+        finally:
+            self._loader.look_ahead = declared
         # The save came right after an epoch's last step, and the Trainer stops at an empty epoch.
         if self._is_resumed:
             self._is_resumed = False
@@ -84,8 +90,6 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def get_train_dataloader(self) -> Iterable[object]:
         if isinstance(self.train_dataset, Loader):
-            # The Trainer fetches all batches of a step at once, but none of the next step.
-            self.train_dataset.look_ahead = 0
             return _Inputs(self.train_dataset, is_resumed=self._resumes_loader)
         batches: Iterable[object] = super().get_train_dataloader()
         return batches

@@ -117,6 +117,27 @@ def test_collecting_all_batches_first_loses_none(cluster, job, clicks):
     assert sorted(run(cluster, job, clicks)) == ROWS
 
 
+def test_a_trial_pass_does_not_hide_fetching_ahead(job, clicks):
+    model = Net()
+    optimizer = job.optimizer(model)
+    batches = iter(job.loader(clicks, SCHEMA, BATCH))
+    first = next(batches)
+    model(first)
+    next(batches)
+    with pytest.raises(downpour.UsageError, match=r"loader\.look_ahead"):
+        train(model, optimizer, [first])
+
+
+def test_collected_batches_return_to_a_job_that_stays_open(cluster, job, clicks):
+    model = Net()
+    optimizer = job.optimizer(model)
+    batches = list(job.loader(clicks, SCHEMA, BATCH))
+    with pytest.raises(downpour.UsageError, match=r"loader\.look_ahead"):
+        train(model, optimizer, batches)
+    assert sorted(run(cluster, job, clicks)) == ROWS
+    train(model, optimizer)
+
+
 def test_skipping_with_other_keys_needs_a_declaration(job, clicks):
     table = downpour.nn.Embedding("t", DIM, init=INIT)
     optimizer = job.optimizer(table)

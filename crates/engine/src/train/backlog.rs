@@ -8,6 +8,7 @@
 //! A program that declares nothing has a look-ahead of 0. If it fetches a batch before it has
 //! computed the previous one, it has either skipped that one or fetches ahead. It must then look up
 //! the keys of the latest batch, or else it gets an error before any batch counts as trained.
+//! It also gets that error if it goes back to a batch that seemed to accumulate.
 
 use std::collections::VecDeque;
 
@@ -78,6 +79,8 @@ pub(super) struct Backlog {
     /// The oldest batch that a program without a declaration has passed over, until a lookup shows
     /// that it was skipped.
     passed_over: Option<Fingerprints>,
+    /// The oldest batch that such a program has computed since its last push.
+    accumulated: Option<Fingerprints>,
 }
 
 impl Backlog {
@@ -100,6 +103,9 @@ impl Backlog {
         match (self.look_ahead, &self.passed_over, self.uncomputed) {
             (None, Some(_), 0) => return Err(Undeclared),
             (None, None, 1..) => self.passed_over = Some(latest()),
+            (None, None, 0) if self.accumulated.is_none() && self.delivered() > 0 => {
+                self.accumulated = Some(latest());
+            }
             _ => {}
         }
         Ok(())
@@ -119,21 +125,41 @@ impl Backlog {
         }
     }
 
-    /// Returns true while the lookups must be reported to [`Backlog::look_up`].
+    /// Returns true while even the lookups of the latest batch's own keys must be reported.
     pub(super) fn checks_lookups(&self) -> bool {
         self.is_running() && self.passed_over.is_some()
     }
 
     /// Records a lookup. Keys that only the latest batch has show that the others were skipped.
-    pub(super) fn look_up(&mut self, keys: u64, latest: &[u64]) {
-        self.passed_over.take_if(|earlier| latest.contains(&keys) && !earlier.contains(&keys));
+    /// Training on keys that only an accumulated batch has shows that its first pass was a trial.
+    pub(super) fn look_up(
+        &mut self,
+        trains: bool,
+        keys: impl FnOnce() -> u64,
+        latest: impl FnOnce() -> Fingerprints,
+    ) {
+        if let Some(earlier) = &self.passed_over {
+            let keys = keys();
+            if !earlier.contains(&keys) && latest().contains(&keys) {
+                self.passed_over = None;
+            }
+        } else if trains && let Some(earlier) = &self.accumulated {
+            let keys = keys();
+            if earlier.contains(&keys) && !latest().contains(&keys) {
+                self.passed_over = self.accumulated.take();
+            }
+        }
     }
 
     /// Records a push, and returns the batches that it covers.
     pub(super) fn push(&mut self) -> Result<Coverage, Undeclared> {
         let held = match (&mut self.phase, self.look_ahead) {
             (Phase::Idle, _) => 0,
-            (Phase::Collected, _) => return Err(Undeclared),
+            (Phase::Collected, _) => {
+                // The batches return to the job, so later steps have nothing to do with them.
+                self.phase = Phase::Idle;
+                return Err(Undeclared);
+            }
             (Phase::Running, Some(look_ahead)) => look_ahead,
             (Phase::Running, None) => {
                 let omits_latest = self.uncomputed > 0 && self.delivered() > 1;
@@ -148,6 +174,7 @@ impl Backlog {
             }
         };
         self.compute();
+        self.accumulated = None;
         let newest_first = self.unpushed.iter().enumerate().rev();
         let oldest_held = newest_first.filter(|(_, batch)| **batch == Batch::Delivered).take(held);
         let end = oldest_held.last().map_or(self.unpushed.len(), |(position, _)| position);
@@ -340,7 +367,7 @@ mod tests {
     #[test]
     fn undeclared_look_ahead_is_refused() {
         let mut backlog = holding(None, 2);
-        backlog.look_up(1, &[2]);
+        backlog.look_up(true, || 1, || vec![2]);
         assert_eq!(train(&mut backlog), Err(Undeclared));
         assert_eq!(fetch(&mut backlog, 2, 1), Err(Undeclared), "accumulation hides nothing");
         assert_eq!(backlog.delivered(), 2);
@@ -358,14 +385,14 @@ mod tests {
     fn lookup_of_the_latest_keys_shows_a_skip() {
         let mut backlog = holding(None, 3);
         assert!(backlog.checks_lookups());
-        backlog.look_up(3, &[3]);
+        backlog.look_up(true, || 3, || vec![3]);
         assert_eq!(train(&mut backlog), Ok((3, 0)));
     }
 
     #[test]
     fn keys_that_both_batches_have_show_nothing() {
         let mut backlog = holding(None, 2);
-        backlog.look_up(1, &[1, 2]);
+        backlog.look_up(true, || 1, || vec![1, 2]);
         assert_eq!(train(&mut backlog), Err(Undeclared));
     }
 
@@ -402,6 +429,18 @@ mod tests {
         backlog.close();
         assert_eq!(train(&mut backlog), Err(Undeclared));
         assert!(backlog.has_batches_to_return());
+        assert!(train(&mut backlog).is_ok(), "the program may go on with other data");
+    }
+
+    #[test]
+    fn training_a_batch_after_its_trial_pass_is_refused() {
+        for (trains, keys, is_refused) in [(true, 1, true), (false, 1, false), (true, 7, false)] {
+            let mut backlog = holding(None, 1);
+            backlog.compute();
+            fetch(&mut backlog, 1, 1).unwrap();
+            backlog.look_up(trains, || keys, || vec![2]);
+            assert_eq!(train(&mut backlog).is_err(), is_refused);
+        }
     }
 
     #[test]

@@ -142,7 +142,8 @@ impl From<Undeclared> for Error {
         Self::usage(
             "the program has fetched a batch before it had trained the previous one, so the loader \
              cannot tell which batches this step trains; before the loop, set `loader.look_ahead` \
-             to the number of batches that the program fetches ahead, or to 0 if it only skips some",
+             to the number of batches that the program fetches ahead, or to 0 if it only skips or \
+             repeats some",
         )
     }
 }
@@ -412,10 +413,9 @@ impl StepState {
     /// # Errors
     /// Fails if a table does not exist, or as [`Job::pull`] does.
     pub fn lookup(&mut self, groups: &[Vec<Lookup>], trains: bool) -> Result<Vec<Found>> {
-        if let Some(step) = self.step.as_ref().filter(|_| self.backlog.checks_lookups()) {
-            let latest = fingerprints(step);
+        if let Some(step) = &self.step {
             for Lookup { table, keys, .. } in groups.iter().flatten() {
-                self.backlog.look_up(fingerprint(table, keys), &latest);
+                self.backlog.look_up(trains, || fingerprint(table, keys), || fingerprints(step));
             }
         }
         let mut located = Vec::new();
@@ -510,7 +510,7 @@ impl StepState {
         if has_computed {
             self.backlog.compute();
         }
-        let coverage = self.backlog.push()?;
+        let coverage = self.backlog.push().inspect_err(|_| self.return_untrained())?;
         let dense =
             Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
         // A gradient shows that its variable is trained, even if another worker leaves it frozen.
