@@ -262,10 +262,11 @@ class Step:
             self.resume_training()
             self.begin_forward(is_root=False)
         with record_function("downpour::lookup"):
-            if self._batch_rows is None:
-                exact = evaluates and native.steps_differ_from_model()
-            else:
-                exact = evaluates and self._is_batch_inexact
+            # Unlike the rows of the batch, this call raises `ForkError` in a child process.
+            is_inexact = native.steps_differ_from_model()
+            if self._batch_rows is not None:
+                is_inexact = self._is_batch_inexact
+            exact = evaluates and is_inexact
             rows = None if exact else self._batch_rows
             selections = [] if rows is None else list(filter(None, map(rows.select, groups)))
             if len(selections) < len(groups):
