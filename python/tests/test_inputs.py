@@ -122,6 +122,19 @@ def test_a_limit_stops_every_start_on_files_until_there_is_an_alias(job, folder,
     assert counts(job) == [6 * keys.count(key) for key in KEYS]
 
 
+def test_a_list_whose_only_key_is_the_target_is_not_missing(job):
+    history = {"column": "history", "table": "t", "raw": True}
+    schema = SCHEMA | {
+        "key": [history, SCHEMA["key"][0] | {"last_of": "history"}],
+        "column": [{"name": "history", "max_missing": 0.1}],
+    }
+    counter = Counter(job)
+    train(job, counter, {"history": [[key] for key in KEYS] * 4}, schema)
+    assert counts(job) == [4] * len(KEYS)
+    with pytest.raises(DataError, match='"history": 64 of 65 rows have no value'):
+        train(job, counter, {"history": [[1, 2]] + [[]] * 64}, schema)
+
+
 def test_a_raised_limit_lets_the_job_go_on(job, folder):
     keys = pd.Series(mixed_keys(2000), dtype="Int64")
     folder.add(key=keys.where(keys.index % 5 > 0))

@@ -32,9 +32,11 @@ impl Place {
 impl<'a> Input<'a> {
     /// Returns the features, the numbers and the labels, in the order of a drift report.
     pub(crate) fn all(schema: &'a Schema) -> Vec<Self> {
-        let features = schema.features().iter().enumerate().map(|(index, feature)| Self {
-            columns: feature.columns(),
-            place: Place::Feature(index),
+        let features = schema.features().iter().enumerate().map(|(index, feature)| {
+            // A list that has given its only key to a target was not empty.
+            let target = schema.target.filter(|target| target.list == index);
+            let place = Place::Feature(target.map_or(index, |target| target.feature));
+            Self { columns: feature.columns(), place }
         });
         let numbers = schema.numbers().iter().enumerate();
         let firsts = numbers.filter(|(_, number)| matches!(number.element, None | Some((0, _))));

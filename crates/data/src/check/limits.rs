@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::input::{Input, Place};
 use crate::{Encoded, Error, Result, Schema, Split};
 
-/// The number of consecutive rows to which a limit applies.
+/// The most rows between two checks of a limit, and the most whose tokens can be saved.
 pub(super) const LIMIT_ROWS: usize = 8192;
 /// The missing values that any limit above 0 tolerates, because a stream's task may have one row.
 const TOLERATED_VALUES: f64 = 20.0;
