@@ -90,12 +90,13 @@ def test_an_old_checkpoint_resumes_with_its_optimizer_state(cluster, release):
 
 
 def move_stream(release):
-    """Points the checkpoint at this copy of its stream, which it knows by a hash of the path."""
-    [path] = release.glob("unfinished/stream/*/manifest.json")
-    manifest = json.loads(path.read_text())["manifest"]
-    manifest["task_queue"]["plan"]["data"] = f"stream-{fnv1a_mixed(str(release / 'keys')):016x}"
-    text = json.dumps(manifest).encode()
-    path.write_bytes(b'{"crc32":"%08x","manifest":%s}' % (zlib.crc32(text), text))
+    """Points the checkpoints at this copy of their stream, known by a hash of its path."""
+    data = f"stream-{fnv1a_mixed(str(release / 'keys')):016x}"
+    for path in release.glob("unfinished/stream/*/manifest.json"):
+        manifest = json.loads(path.read_text())["manifest"]
+        manifest["task_queue"]["plan"]["data"] = data
+        text = json.dumps(manifest).encode()
+        path.write_bytes(b'{"crc32":"%08x","manifest":%s}' % (zlib.crc32(text), text))
 
 
 @pytest.mark.parametrize("name", UNFINISHED)
