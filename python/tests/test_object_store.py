@@ -107,7 +107,7 @@ def test_errors_name_the_path_and_the_cause(cases, monkeypatch, path, variables,
 
 
 def test_training_survives_a_restart_of_the_store(store, job, tmp_path):
-    # An unused column separates the row groups, so that no download contains a later shuffle buffer.
+    # An unused column separates the row groups, so that no download has a later shuffle buffer.
     random, rows = np.random.default_rng(0), np.arange(256_000)
     padding = [random.bytes(75) for _ in rows]
     columns = {"t": rows % 40, "click": rows % 2, "row": rows, "padding": padding}
