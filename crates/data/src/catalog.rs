@@ -14,7 +14,7 @@ use crate::filter::Filter;
 use crate::filter::attribute::{self, Attribute, Truth};
 use crate::{
     Chunk, Columns, Encoder, Error, FileSpec, KeySpec, Listed, Result, Schema, Spec, Split,
-    Unlabeled,
+    Unlabeled, encode_from_file, row_in_file,
 };
 
 /// The names that a column of IDs is recognized by, in lower case and without separators.
@@ -259,13 +259,13 @@ fn hasher(id: &str) -> Result<Encoder> {
 }
 
 fn hash(hasher: &Encoder, split: &Arc<Split>, chunk: &Chunk) -> Result<Vec<u64>> {
-    let ids = hasher.encode(split, chunk)?.features.swap_remove(0);
+    let ids = encode_from_file(hasher, split, chunk)?.features.swap_remove(0);
     let Some(row) = (0..chunk.rows.len()).find(|&row| ids.row(row).len() != 1) else {
         return Ok(ids.keys);
     };
     Err(Error::Row {
         file: split.file.clone(),
-        row: split.row_in_file(chunk.rows[row]),
+        row: row_in_file(split, chunk.rows[row]),
         reason: "the item's ID is missing or is a list; give it one value".into(),
     })
 }

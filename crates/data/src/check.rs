@@ -25,7 +25,7 @@ use crate::encode::column::{Column, Scratch, show};
 use crate::split_reader::SplitReader;
 use crate::{
     Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec,
-    Split,
+    Split, encode_from_file,
 };
 use findings::Findings;
 use limits::MissingLimit;
@@ -134,7 +134,7 @@ impl DataCheck {
         // The reader decides whether an absent column is an error, and knows how to explain it.
         for (split, _) in incomplete {
             if let Some(chunk) = dataset.open(split)?.next().transpose()? {
-                Encoder::new(schema.clone()).encode(&Arc::new(split.clone()), &chunk)?;
+                encode_from_file(&Encoder::new(schema.clone()), &Arc::new(split.clone()), &chunk)?;
             }
         }
         let tally = Mutex::new(Tally::new(schema, &splits));

@@ -58,9 +58,18 @@ impl Encoder {
     }
 
     /// Encodes the rows of a chunk from `split` that meet the schema's condition.
+    ///
+    /// # Errors
+    /// Fails if a column is absent or a value is invalid. The encoder reads no file, so the error
+    /// names the [range](Split::scope_of_rows) within which `chunk` numbers its rows.
     pub fn encode(&self, split: &Arc<Split>, chunk: &Chunk) -> Result<Encoded> {
         let mut encoded = Encoded::empty(&self.schema);
-        self.append(&mut encoded, split, chunk).map_err(|error| split.locate(error))?;
+        self.append(&mut encoded, split, chunk).map_err(|mut error| {
+            if let Error::Value { file, .. } = &mut error {
+                *file = split.scope_of_rows();
+            }
+            error
+        })?;
         Ok(encoded)
     }
 

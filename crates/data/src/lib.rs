@@ -68,6 +68,7 @@ pub use source::frame::Frame;
 pub use source::inventory::Inventory;
 pub use source::lines::Rejects;
 pub use source::nested::select_columns;
+pub use source::row_numbers::{describe_rows, encode_from_file, row_in_file};
 pub use source::safetensors::TensorFile;
 pub use source::selector::{permanent_path, selected_path};
 pub use source::split::{BatchReader, Chunk, Dataset, Part, Split, prefetching};

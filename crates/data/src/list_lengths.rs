@@ -6,22 +6,22 @@ use crate::encode::column::Column;
 use crate::encode::rules::PLAIN;
 use crate::{Dataset as _, Error, Files, NumberSpec, Rejects, Result, Schema, Spec, Split};
 
-impl Schema {
-    /// Returns this schema with a `length` for each `[[number]]` column that has none and is a list
-    /// or vector in the files of `data`. It is the length of the first one that is not
-    /// null. `data` must have been opened for those columns.
+impl Files {
+    /// Returns `schema` with a `length` for each `[[number]]` column that has none and is a list or
+    /// vector in these files. It is the length of the first one that is not null. The files must
+    /// have been opened for those columns.
     ///
     /// # Errors
     /// Fails if the files cannot be read, or if that list is empty.
-    pub fn with_list_lengths(self, data: &Files) -> Result<Self> {
-        let scalars = self.numbers().iter().filter(|number| number.element.is_none());
+    pub fn infer_list_lengths(&self, schema: &Schema) -> Result<Schema> {
+        let scalars = schema.numbers().iter().filter(|number| number.element.is_none());
         let mut unknown: BTreeSet<&str> = scalars.map(|number| number.column.as_str()).collect();
         let mut lengths = BTreeMap::new();
-        for file in data.files_with_lists() {
+        for file in self.files_with_lists() {
             if unknown.is_empty() {
                 break;
             }
-            let mut chunks = data.open_with_rejects(&Split::whole(file), Rejects::default())?;
+            let mut chunks = self.open_with_rejects(&Split::whole(file), Rejects::default())?;
             // A column without values may have no type in this file, and be a list in the next.
             let mut untyped = BTreeSet::new();
             while !unknown.is_subset(&untyped)
@@ -49,7 +49,7 @@ impl Schema {
             return Err(Error::Value { file: file.into(), row, column: column.into(), reason });
         }
         let mut numbers = Vec::new();
-        for number in &self.spec().numbers {
+        for number in &schema.spec().numbers {
             let columns = number.columns.expand()?;
             if number.length.is_some()
                 || !columns.iter().any(|name| lengths.contains_key(name.as_str()))
@@ -63,6 +63,6 @@ impl Schema {
                 ..number.clone()
             }));
         }
-        Self::new(Spec { numbers, ..self.spec().clone() })
+        Schema::new(Spec { numbers, ..schema.spec().clone() })
     }
 }

@@ -26,6 +26,7 @@ mod parquet;
 mod record;
 mod record_file;
 mod rest;
+pub(crate) mod row_numbers;
 pub(crate) mod safetensors;
 pub(crate) mod selector;
 pub(crate) mod split;

@@ -5,7 +5,10 @@
 use std::sync::Arc;
 
 use crate::encode::malformed::reason_to_skip;
-use crate::{BatchReader, Chunk, Dataset, Encoded, Encoder, Error, Rejects, Result, Split};
+use crate::source::row_numbers::locate;
+use crate::{
+    BatchReader, Chunk, Dataset, Encoded, Encoder, Error, Rejects, Result, Split, encode_from_file,
+};
 
 /// One of this many records of a split may be malformed.
 const RECORDS_PER_MALFORMED: u64 = 100;
@@ -89,7 +92,7 @@ impl SplitReader {
                 out.discard_unfinished(self.encoder.schema());
                 self.append_valid(out, chunk)?;
             }
-            result => result.map_err(|error| self.split.locate(error))?,
+            result => result.map_err(|error| locate(&self.split, error))?,
         }
         self.excluded += (slots_before + chunk.rows.len() - out.slots()) as u64;
         Ok(())
@@ -104,7 +107,7 @@ impl SplitReader {
                 Ok(encoded) => out.extend(&encoded, 0..encoded.rows()),
                 Err(error) => {
                     let reason =
-                        reason_to_skip(&part, error).map_err(|error| split.locate(error))?;
+                        reason_to_skip(&part, error).map_err(|error| locate(&split, error))?;
                     out.gaps.push(out.slots());
                     part.rows.iter().try_for_each(|&row| self.skip(row, &reason))?;
                 }
@@ -123,7 +126,8 @@ impl SplitReader {
 
     /// Reads the split again without skipping, which gives the row's number in the file.
     fn first_error(&self) -> Error {
-        let encode = |chunk: Result<Chunk>| self.encoder.encode(&self.split, &chunk?).map(drop);
+        let encode =
+            |chunk: Result<Chunk>| encode_from_file(&self.encoder, &self.split, &chunk?).map(drop);
         let read =
             self.dataset.open(&self.split).and_then(|mut chunks| chunks.try_for_each(encode));
         let mut error =

@@ -1,6 +1,6 @@
 use std::fmt;
 
-use downpour_data::Encoded;
+use downpour_data::{Encoded, describe_rows};
 
 /// An error from the SDK.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ pub struct NonFinite {
     pub loss: f64,
     /// The step's clock.
     pub clock: u64,
-    /// The batch. [`Encoded::describe_rows`] lists its files and row numbers. It is empty in a
+    /// The batch. [`describe_rows`] lists its files and row numbers. It is empty in a
     /// [`ManualLoop`](crate::ManualLoop).
     pub batch: Encoded,
 }
@@ -89,7 +89,7 @@ impl fmt::Display for NonFinite {
         write!(f, "step {clock}: {subject}")?;
         match self.batch.rows() {
             0 => Ok(()),
-            _ => write!(f, "; the batch is {}", self.batch.describe_rows()),
+            _ => write!(f, "; the batch is {}", describe_rows(&self.batch)),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The loss of a schema's labels, independent of any tensor library.
 
-use downpour_data::{Encoded, Label, Objective, Schema};
+use downpour_data::{Encoded, Label, Objective, Schema, row_in_file};
 
 use crate::{Error, Result};
 
@@ -68,6 +68,6 @@ pub(crate) fn out_of_range(label: &Label, value: f32, batch: &Encoded, row: usiz
          `objective = \"regression\"` to predict the number, or `threshold` to make it binary"
     );
     let file = origin.split.file.clone();
-    let row = origin.split.row_in_file(origin.row);
+    let row = row_in_file(&origin.split, origin.row);
     downpour_data::Error::Value { file, row, column: label.column.clone(), reason }.into()
 }

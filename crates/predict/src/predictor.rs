@@ -9,7 +9,7 @@ use arrow_array::cast::AsArray as _;
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
 use downpour_data::drift::Profile;
-use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, select_inputs};
+use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, row_in_file, select_inputs};
 use downpour_model::export::{Damage, Export, Features, columns};
 use downpour_model::signature::Signature;
 
@@ -288,7 +288,7 @@ impl Predictor {
         let Some((column, row, reason)) = refusal else { return Ok(()) };
         let origin = &batch.origins[row];
         let file = origin.split.file.clone();
-        let row = origin.split.row_in_file(origin.row);
+        let row = row_in_file(&origin.split, origin.row);
         Err(Error::Data(downpour_data::Error::Value { file, row, column, reason }))
     }
 

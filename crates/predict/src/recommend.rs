@@ -28,7 +28,7 @@ use arrow_select::take::take;
 use downpour_core::setting::Setting;
 use downpour_data::{
     Chunk, Columns, Encoded, Encoder, FileSpec, KeySpec, Keys, Rows, Schema, Source, Spec,
-    Unlabeled,
+    Unlabeled, encode_from_file,
 };
 use foldhash::HashMap;
 
@@ -459,7 +459,7 @@ impl IdHasher {
     }
 
     fn keys(&self, rows: &Rows) -> Result<Keys> {
-        Ok(self.0.encode(&rows.split, &rows.chunk)?.features.swap_remove(0))
+        Ok(encode_from_file(&self.0, &rows.split, &rows.chunk)?.features.swap_remove(0))
     }
 
     /// Returns `None` for a missing ID.

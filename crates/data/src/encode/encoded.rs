@@ -229,40 +229,6 @@ impl Encoded {
             + size_of_val(&self.origins[..])
     }
 
-    /// Describes where the rows came from, such as `train.tsv rows 1025 to 2048; more.tsv row 3`.
-    ///
-    /// This may scan a text file to count its lines, so use it for error reports rather than for
-    /// every batch.
-    #[must_use]
-    pub fn describe_rows(&self) -> String {
-        const SPANS_MAX: usize = 20;
-        let mut spans: Vec<(&Arc<Split>, u64, u64)> = Vec::new();
-        for origin in &self.origins {
-            match spans.last_mut() {
-                Some((split, _, last)) if *split == &origin.split && *last + 1 == origin.row => {
-                    *last = origin.row;
-                }
-                _ => spans.push((&origin.split, origin.row, origin.row)),
-            }
-        }
-        let mut words: Vec<String> = spans
-            .iter()
-            .take(SPANS_MAX)
-            .map(|(split, first, last)| {
-                let start = split.row_in_file(*first);
-                if first == last {
-                    format!("{} row {start}", split.file)
-                } else {
-                    format!("{} rows {start} to {}", split.file, start + (last - first))
-                }
-            })
-            .collect();
-        if spans.len() > SPANS_MAX {
-            words.push(format!("and {} more ranges", spans.len() - SPANS_MAX));
-        }
-        words.join("; ")
-    }
-
     /// Creates an empty batch with room for as many rows and keys as this one has.
     pub(crate) fn empty_like(&self) -> Self {
         let keys = |like: &Keys| {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Distinct, Statistics};
-use crate::{Chunk, Encoder, Result, Schema, Split};
+use crate::{Chunk, Encoder, Result, Schema, Split, encode_from_file};
 
 /// The distinct keys of each table of a schema. It encodes rows as training does, and therefore
 /// also fails on the same invalid values.
@@ -26,7 +26,7 @@ impl TableKeys {
 
 impl Statistics for TableKeys {
     fn add(&mut self, split: &Arc<Split>, chunk: &Chunk) -> Result<()> {
-        let encoded = self.encoder.encode(split, chunk)?;
+        let encoded = encode_from_file(&self.encoder, split, chunk)?;
         for (feature, keys) in self.encoder.schema().features().iter().zip(&encoded.features) {
             let table = self.tables.entry(feature.table.clone()).or_default();
             keys.keys.iter().for_each(|key| table.insert(*key));

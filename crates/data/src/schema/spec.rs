@@ -272,7 +272,7 @@ pub struct NumberSpec {
     /// The input for a missing value. It is neither transformed nor standardized. Default: 0.
     pub default: f32,
     /// The length of each column's lists, whose elements become one input each. Default: the column
-    /// is not a list, unless [`crate::Schema::with_list_lengths`] finds one.
+    /// is not a list, unless the training data has lists in it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub length: Option<u32>,
 }

@@ -10,7 +10,10 @@ use crate::source::dialect::{Dialect, MULTILINE, Records};
 use crate::source::files::column_index;
 use crate::source::lines::Lines;
 use crate::source::split::{self, batch};
-use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, FileSpec, Result, Split};
+use crate::{
+    BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, FileSpec, Result, Split,
+    row_in_file,
+};
 
 /// The columns and the syntax of one file.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
@@ -165,9 +168,9 @@ impl Builder {
 /// Converts the row of an error from the split's numbering to the file's.
 fn locate(error: Error, split: &Split) -> Error {
     let Error::Row { file, row, mut reason } = error else { return error };
-    let row_in_file = split.row_in_file(row);
-    if row == 1 && row_in_file > 1 && !reason.contains(MULTILINE) {
+    let line = row_in_file(split, row);
+    if row == 1 && line > 1 && !reason.contains(MULTILINE) {
         reason += &format!(". If fields contain line breaks, {MULTILINE}");
     }
-    Error::Row { file, row: row_in_file, reason }
+    Error::Row { file, row: line, reason }
 }

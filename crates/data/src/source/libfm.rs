@@ -15,7 +15,9 @@ use arrow_schema::{DataType, Field, Schema};
 use crate::encode::column::show;
 use crate::source::lines::Lines;
 use crate::source::split::{self, batch};
-use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result, Split};
+use crate::{
+    BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result, Split, row_in_file,
+};
 
 pub(crate) fn open(split: &Split, mut lines: Lines, wanted: &[&str]) -> Result<BatchReader> {
     if let Some(&name) = wanted.iter().find(|name| !is_column(name)) {
@@ -46,7 +48,7 @@ pub(crate) fn open(split: &Split, mut lines: Lines, wanted: &[&str]) -> Result<B
             }
             columns.append(line).map_err(|(column, reason)| Error::Value {
                 file: split.file.clone(),
-                row: split.row_in_file(row),
+                row: row_in_file(&split, row),
                 column: column.into(),
                 reason,
             })?;

@@ -5,7 +5,9 @@ use std::collections::VecDeque;
 use crate::source::lines::Lines;
 use crate::source::record::{Decoded, Outline, Projection, Record, Value};
 use crate::source::{json, split, tfrecord};
-use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Format, Result, Split};
+use crate::{
+    BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Format, Result, Split, row_in_file,
+};
 
 pub(crate) struct RecordFile {
     pub(crate) split: Split,
@@ -99,7 +101,7 @@ impl RecordFile {
     /// Records a malformed row if it may be skipped. Otherwise fails.
     fn reject(&self, row: usize, reason: String) -> Result<()> {
         let Some(rejects) = &self.lines.rejects else {
-            let row = self.split.row_in_file(row as u64);
+            let row = row_in_file(&self.split, row as u64);
             return Err(Error::Row { file: self.split.file.clone(), row, reason });
         };
         rejects.lock().push((row as u64, reason));

@@ -172,30 +172,9 @@ impl Split {
         }
     }
 
-    /// Converts a row number of this split to a row number in its file.
-    ///
-    /// For a byte range, this scans the file to count the preceding lines, so use it only for error
-    /// reports.
-    #[must_use]
-    pub fn row_in_file(&self, row: u64) -> u64 {
-        match self.part {
-            Part::Bytes { start, .. } if start > 0 => {
-                row + crate::source::lines::count_before(&self.file, start).unwrap_or(0)
-            }
-            _ => row,
-        }
-    }
-
-    /// Applies [`Split::row_in_file`] to an error about a value.
-    pub(crate) fn locate(&self, mut error: Error) -> Error {
-        if let Error::Value { row, .. } = &mut error {
-            *row = self.row_in_file(*row);
-        }
-        error
-    }
-
     /// Returns the name of the file or the range within which this split's rows are numbered.
-    pub(crate) fn scope_of_rows(&self) -> String {
+    #[must_use]
+    pub fn scope_of_rows(&self) -> String {
         match self.part {
             Part::Bytes { start: 1.., .. } => self.to_string(),
             _ => self.file.clone(),

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use downpour_data::{Batches, Dataset, Encoded, EpochOptions, open};
+use downpour_data::{Batches, Dataset, Encoded, EpochOptions, describe_rows, open};
 
 use crate::{TestDir, batches, options, schema};
 
@@ -97,7 +97,7 @@ fn default_split_size_gives_many_but_not_tiny_splits() {
 fn describe_rows_lists_source_ranges() {
     let dir = dir();
     let batches = read_batches(&dir, options(20));
-    let text = batches[0].describe_rows();
+    let text = describe_rows(&batches[0]);
     let file = |name| dir.name(name);
     assert_eq!(
         text,

@@ -51,7 +51,7 @@ fn read(paths: &str, schema: &str) -> Result<(Schema, Encoded)> {
     let paths = Vec::from_iter(paths.split(" + ").map(|path| format!("{CASES}/{path}")));
     let schema = Schema::parse(schema)?;
     let files = open(&paths, &schema)?;
-    let schema = schema.with_list_lengths(&files)?;
+    let schema = files.infer_list_lengths(&schema)?;
     let batch = batches(files, schema.clone(), options(1 << 20))?.remove(0);
     Ok((schema, batch))
 }

@@ -72,7 +72,7 @@ fn every_format_can_be_profiled_and_scored() {
         let profile = scan.run(&files, &Profile::new(&[]), |_| {}).unwrap().statistics;
         assert!(profile.columns.iter().all(|column| column.unsupported.is_none()), "{name}");
         assert_eq!(profile.column("events.item").unwrap().missing(), 5, "{name}");
-        let dense = schema("[[number]]\ncolumn = 'dense'").with_list_lengths(&files).unwrap();
+        let dense = files.infer_list_lengths(&schema("[[number]]\ncolumn = 'dense'")).unwrap();
         assert_eq!(dense.numbers().len(), 2, "{name}");
 
         let keep = ["id", "kind", "user.id", "events.item"];

@@ -1,8 +1,10 @@
 //! Tests for CSV, TSV, libFM and libsvm files.
 
-use downpour_data::{Dataset, Part, open};
+use std::sync::Arc;
 
-use crate::{TestDir, all, batches, options, schema, text};
+use downpour_data::{Dataset, Encoder, Part, encode_from_file, open, row_in_file};
+
+use crate::{TestDir, all, batches, message, options, schema, text};
 
 const NUMBERS: &str = "[[number]]\ncolumns = [\"a\", \"b\"]";
 
@@ -45,8 +47,23 @@ fn byte_ranges_cover_each_line_exactly_once() {
         let expected: Vec<f32> = (0..200_u16).map(f32::from).collect();
         assert_eq!(batch.numbers, expected, "{bytes_max}");
         let last = &batch.origins[199];
-        assert_eq!(last.split.row_in_file(last.row), 201, "{bytes_max}");
+        assert_eq!(row_in_file(&last.split, last.row), 201, "{bytes_max}");
     }
+}
+
+#[test]
+fn error_in_a_byte_range_names_the_range_or_the_line() {
+    let dir = TestDir::new();
+    let file = dir.file("x.csv", "a\n1\n2\nx\n");
+    let schema = schema("[[number]]\ncolumn = \"a\"");
+    let files = open(&[&file], &schema).expect("files").split_size(1, 4);
+    let split = Arc::new(files.splits().expect("splits").remove(1));
+    let chunk = files.open(&split).expect("a reader").next().expect("a chunk").expect("rows");
+    let encoder = Encoder::new(schema);
+    let in_range = message(encoder.encode(&split, &chunk));
+    assert!(in_range.starts_with("x.csv (bytes 4 to 8): row 2,"), "{in_range}");
+    let in_file = message(encode_from_file(&encoder, &split, &chunk));
+    assert!(in_file.starts_with("x.csv: row 4,"), "{in_file}");
 }
 
 #[test]
@@ -177,7 +194,7 @@ fn ambiguous_quotes_and_headers_are_errors() {
         ("x.csv", "columns = ['aa']", "1\n", "did you mean \"aa\"?"),
         ("x.csv", "", "a;b\n1;2\n", "set `delimiter`"),
     ] {
-        let error = crate::message(text(name, content, &format!("{KEY}[file]\n{options}")));
+        let error = message(text(name, content, &format!("{KEY}[file]\n{options}")));
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -210,7 +227,7 @@ fn late_line_break_at_a_split_boundary_is_never_misread() {
         let schema = schema(&format!("{KEY}[file]\n{options_text}"));
         batches(open(&[dir.name("")], &schema)?, schema, options(1 << 20))
     };
-    let error = crate::message(read(""));
+    let error = message(read(""));
     assert!(error.starts_with("x.csv: row 142:") && error.contains("multiline = true"), "{error}");
     assert_eq!(read("multiline = true").expect("batches")[0].rows(), 141);
 }
@@ -233,7 +250,7 @@ fn gzip_and_zstd_are_read_and_truncation_is_an_error() {
         let batch = all(&[&dir.file(name, &bytes)], schema(NUMBERS)).expect(name);
         assert_eq!(batch.numbers, [1.0, 2.0, 3.0, 4.0]);
         let cut = all(&[&dir.file(name, &bytes[..bytes.len() - 3])], schema(NUMBERS));
-        assert!(crate::message(cut).contains("cannot decompress"), "{name}");
+        assert!(message(cut).contains("cannot decompress"), "{name}");
     }
     let empty = dir.file("empty.csv.gz", gzip(""));
     assert_eq!(
@@ -241,7 +258,7 @@ fn gzip_and_zstd_are_read_and_truncation_is_an_error() {
         1
     );
     let refused = all(&[&dir.file("x.csv.bz2", "BZh9")], schema(NUMBERS));
-    assert!(crate::message(refused).contains("compressed with bzip2"));
+    assert!(message(refused).contains("compressed with bzip2"));
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn list_is_as_many_numbers_as_its_first_row_has() {
     let untyped = write(&earlier, vec![("item", untyped()), ("v", untyped())], 1);
     std::fs::copy(untyped, dir.path("a.parquet")).unwrap();
     let files = downpour_data::open(&[dir.name("")], &schema(SCHEMA)).unwrap();
-    let inferred = schema(SCHEMA).with_list_lengths(&files).unwrap();
+    let inferred = files.infer_list_lengths(&schema(SCHEMA)).unwrap();
     assert_eq!(all(&[&file], inferred.clone()).unwrap().numbers, [9.0, 9.0, 3.5, 1.0, 2.0, 4.0]);
     for other in [&[1, 2, 3][..], &[]] {
         let error = message(all(&[&with_lists(&dir, &[None, Some(other)])], inferred.clone()));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use downpour_core::hash::mix64;
-use downpour_data::{Encoded, SamplingCheck, SamplingRate, Schema};
+use downpour_data::{Encoded, SamplingCheck, SamplingRate, Schema, describe_rows};
 use downpour_model::signature::{OutputKind, Signature};
 use serde::{Deserialize, Serialize};
 
@@ -235,7 +235,7 @@ impl Accumulator {
             let output = logits[i * width + label];
             let target = batch.labels[i * width + label];
             if !output.is_finite() {
-                let rows = batch.describe_rows();
+                let rows = describe_rows(batch);
                 return Err(Error::usage(format!(
                     "the model returned {output} for a sample in {rows}"
                 )));

@@ -158,14 +158,14 @@ impl Paths {
         Ok(opened.insert(files).clone())
     }
 
-    /// Returns `schema` with the [lengths of its lists](Schema::with_list_lengths) in these files.
+    /// Returns `schema` with the [lengths of its lists](Files::infer_list_lengths) in these files.
     ///
     /// # Errors
     /// Fails if the files cannot be read.
     pub fn with_list_lengths(&self, schema: Schema) -> Result<Schema> {
         // Evaluation data may lack the weight column.
         let files = self.files(&Schema::new(Spec { weight: None, ..schema.spec().clone() })?)?;
-        Ok(schema.with_list_lengths(&files)?)
+        Ok(files.infer_list_lengths(&schema)?)
     }
 
     /// Lists the files, unless they are open or those of a stream.

@@ -515,9 +515,10 @@ impl MetricsLogger {
                 |f| serde_json::json!({"offsets": f.offsets, "keys": f.keys, "weights": f.weights}),
             )
             .collect();
+        let rows = downpour_data::describe_rows(batch);
         let saved = serde_json::json!({
             "what": fault.name, "loss": fault.loss.to_string(), "clock": fault.clock,
-            "rows": batch.describe_rows(), "features": features, "numbers": batch.numbers,
+            "rows": rows, "features": features, "numbers": batch.numbers,
             "labels": batch.labels, "weights": batch.weights,
         });
         std::fs::write(&path, saved.to_string()).map_err(|error| Error::write(&path, error))?;

@@ -298,7 +298,7 @@ impl StepState {
         }
         let mut batch = step.batch().clone();
         batch.origins.sort_by(|one, other| (&one.split, one.row).cmp(&(&other.split, other.row)));
-        batch.describe_rows()
+        downpour_data::describe_rows(&batch)
     }
 
     /// Records that the program gets an earlier batch again, because the data has ended during a

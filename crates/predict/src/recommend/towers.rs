@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arrow_array::{ArrayRef, NullArray, RecordBatch};
 use arrow_schema::{DataType, Field};
 use downpour_core::setting::Setting;
-use downpour_data::{Chunk, Encoded, Encoder, Rows};
+use downpour_data::{Chunk, Encoded, Encoder, Rows, encode_from_file};
 use downpour_model::signature::Side;
 
 use super::known;
@@ -126,7 +126,7 @@ impl<'a> Towers<'a> {
         let batch = RecordBatch::try_new(arrow_schema::Schema::new(fields).into(), arrays);
         let batch = batch.map_err(|error| self.error(error))?;
         let chunk = Chunk { batch, rows: rows.chunk.rows.clone() };
-        let mut encoded = self.encoder.encode(&rows.split, &chunk)?;
+        let mut encoded = encode_from_file(&self.encoder, &rows.split, &chunk)?;
         if let Some(ids) = &self.model.ids {
             ids.fill(&mut encoded, |name| {
                 chunk.batch.column_by_name(name).is_some_and(|array| array.data_type().is_null())

@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context as _, anyhow, bail};
 use arrow_array::{ArrayRef, FixedSizeListArray, Float32Array};
 use arrow_schema::{DataType, Field};
-use downpour_data::{Encoder, FileSpec, Rows, Unlabeled};
+use downpour_data::{Encoder, FileSpec, Rows, Unlabeled, encode_from_file};
 use downpour_predict::{Drift, Output, Predictor, Report, Tally};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -259,7 +259,8 @@ fn score(
     let encoder = Encoder::new(model.schema().clone());
     let score_chunk = |rows: downpour_data::Result<Rows>, tally: &mut Tally| {
         let Rows { split, chunk, kept: mut columns } = rows?;
-        let mut values = model.run_and_count(&[&encoder.encode(&split, &chunk)?], tally)?.values;
+        let encoded = encode_from_file(&encoder, &split, &chunk)?;
+        let mut values = model.run_and_count(&[&encoded], tally)?.values;
         for &at in outputs {
             columns.push(array(&model.outputs()[at], std::mem::take(&mut values[at]))?);
         }

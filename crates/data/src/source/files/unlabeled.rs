@@ -12,7 +12,9 @@ use crate::source::parquet::Footer;
 use crate::source::storage::in_parallel;
 use crate::source::survey::{Content, DataFile, Expected};
 use crate::source::{kept, libfm, nested};
-use crate::{Chunk, Dataset as _, Error, FileSpec, Listed, Result, Schema, Split, prefetching};
+use crate::{
+    Chunk, Dataset as _, Error, FileSpec, Listed, Result, Schema, Split, prefetching, row_in_file,
+};
 
 /// The number of files that give the kept columns of all parts their types.
 const TYPED_FILES_MAX: usize = 256;
@@ -203,7 +205,7 @@ impl Unlabeled {
                 column: field.name().clone(),
                 reason: format!(
                     "a value at or after row {} cannot be copied as {} ({error})",
-                    split.row_in_file(chunk.rows.first().copied().unwrap_or(1)),
+                    row_in_file(split, chunk.rows.first().copied().unwrap_or(1)),
                     field.data_type()
                 ),
             })

@@ -162,7 +162,7 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
             Some(topic) => args.latest(&**topic, &schema)?,
             None => files.with_schema(&schema)?,
         };
-        let schema = schema.clone().with_list_lengths(&files)?;
+        let schema = files.infer_list_lengths(&schema)?;
         let keys = report.count(args.scan(
             &files,
             &TableKeys::new(schema.clone()),
