@@ -17,7 +17,6 @@ use std::str::FromStr;
 use downpour_checkpoint::manifest::{BEST_PROPERTY, DESCRIPTION_PROPERTY, Manifest};
 use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::attachment::AttachmentName;
-use downpour_data::Inventory;
 use downpour_data::drift::InputProfile;
 use downpour_proto::v1;
 use serde::Serialize;
@@ -38,12 +37,10 @@ pub static GRAPH: Attached<Graph> = Attached {
     decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
     encode: |graph| serde_json::to_vec(graph).expect("a graph serializes to JSON"),
 };
-/// What the job's workers know of the files of its large datasets.
-pub static INVENTORY: Attached<Inventory> = Attached {
-    key: "inventory",
-    decode: |content| Inventory::from_bytes(content).map_err(|error| error.to_string()),
-    encode: Inventory::to_bytes,
-};
+/// What the job's workers know of the files of its large datasets, in the stored form of
+/// `downpour_data::Inventory`.
+pub static INVENTORY: Attached<Vec<u8>> =
+    Attached { key: "inventory", decode: |content| Ok(content.to_vec()), encode: Vec::clone };
 /// What the job has been trained on.
 pub static TRAINING_DATA: Property<TrainingData> = Property::json("data");
 /// For each feature, whether any training data had lists for it.
@@ -123,7 +120,13 @@ impl<T> Attached<T> {
     /// # Errors
     /// Fails if this version cannot read the content.
     pub fn decode(&self, content: &[u8]) -> Result<T> {
-        (self.decode)(content).map_err(|problem| unreadable(self.key, &problem))
+        (self.decode)(content).map_err(|problem| self.unreadable(&problem))
+    }
+
+    /// Returns the error for content that this version cannot read.
+    #[must_use]
+    pub fn unreadable(&self, problem: &str) -> Error {
+        unreadable(self.key, problem)
     }
 
     /// Returns the content in a checkpoint, or `None` if the property names no attachment.

@@ -226,7 +226,7 @@ async fn write_to(
     let dense = dense_file(repository, &chain).await?;
     let source = (repository.clone(), chain);
     let (staged, model, converter) = blocking(move || {
-        let inventory = inventory.and_then(|content| INVENTORY.decode(&content).ok());
+        let inventory = inventory.and_then(|content| Inventory::from_bytes(&content).ok());
         staged.write_file(DENSE_FILE, dense)?;
         let model = staged.add_network()?;
         let counts = staged.read_data(

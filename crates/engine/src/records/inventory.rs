@@ -2,7 +2,7 @@
 
 use downpour_client::Claim;
 use downpour_core::protocol::claims::Work;
-use downpour_data::{Listed, Schema};
+use downpour_data::{Inventory, Listed, Schema};
 use downpour_model::properties::INVENTORY;
 
 use super::DataRecord;
@@ -34,9 +34,8 @@ impl DataRecord {
     }
 
     fn share_inventory(&self, listed: &mut Listed) -> Result<()> {
-        let properties = self.connection.properties();
-        let known = properties.get(INVENTORY.property())?;
-        listed.set_inventory(properties.get_attached(&INVENTORY)?.unwrap_or_default());
+        let known = self.connection.properties().get(INVENTORY.property())?;
+        listed.set_inventory(self.stored_inventory()?);
         if listed.unknown_files() < SHARED_FILES_MIN {
             return Ok(());
         }
@@ -47,9 +46,17 @@ impl DataRecord {
         // There is no second turn. Workers that have their own copies of the files would otherwise
         // examine them one after the other.
         if !is_stored? {
-            listed.set_inventory(properties.get_attached(&INVENTORY)?.unwrap_or_default());
+            listed.set_inventory(self.stored_inventory()?);
         }
         Ok(())
+    }
+
+    fn stored_inventory(&self) -> Result<Inventory> {
+        let Some(content) = self.connection.properties().get_attached(&INVENTORY)? else {
+            return Ok(Inventory::default());
+        };
+        Inventory::from_bytes(&content)
+            .map_err(|error| INVENTORY.unreadable(&error.to_string()).into())
     }
 
     /// Waits for this worker's turn. Returns false if another has replaced the `known` inventory.
@@ -67,7 +74,7 @@ impl DataRecord {
         tracing::info!("examining {} data files for all workers", listed.unknown_files());
         let inventory = listed
             .complete_inventory(|| cluster.block_on_interruptible(claim.report_progress()))?;
-        self.connection.properties().set_attached(&INVENTORY, Some(inventory))?;
+        self.connection.properties().set_attached(&INVENTORY, Some(&inventory.to_bytes()))?;
         Ok(true)
     }
 }
