@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use downpour_data::profile::{Profile, Scan};
 use downpour_data::{
-    Encoded, EpochBatches, EpochOptions, RowOrder, Salt, Spec, SplitOrder, Unlabeled,
-    open_all_columns, permutation, read_epoch,
+    EpochBatches, EpochOptions, RowOrder, SplitOrder, Unlabeled, open_all_columns, permutation,
+    read_epoch,
 };
 use downpour_engine::batch::PADDING_KEY;
 use downpour_engine::{CancellationToken, CheckOptions, DataCheck, Source as _};
+use downpour_features::{Encoded, Salt, Spec};
 use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -85,10 +86,10 @@ pub(crate) struct Feature {
     keep: String,
 }
 
-impl From<&downpour_data::Feature> for Feature {
-    fn from(feature: &downpour_data::Feature) -> Self {
+impl From<&downpour_features::Feature> for Feature {
+    fn from(feature: &downpour_features::Feature) -> Self {
         let (hashed, weighted) = match &feature.source {
-            downpour_data::Source::Column { hash, weights, .. } => {
+            downpour_features::Source::Column { hash, weights, .. } => {
                 (hash.is_some(), weights.is_some())
             }
             _ => (true, false),
@@ -107,20 +108,20 @@ impl From<&downpour_data::Feature> for Feature {
 }
 
 #[pyclass(frozen, module = "downpour._native")]
-pub(crate) struct Schema(pub(crate) downpour_data::Schema);
+pub(crate) struct Schema(pub(crate) downpour_features::Schema);
 
 #[pymethods]
 impl Schema {
     #[staticmethod]
     fn load(py: Python<'_>, path: std::path::PathBuf) -> PyResult<Self> {
-        wait(py, move || Ok(Self(downpour_data::Schema::load(path)?)))
+        wait(py, move || Ok(Self(downpour_features::Schema::load(path)?)))
     }
 
     #[staticmethod]
     fn from_json(py: Python<'_>, text: &str) -> PyResult<Self> {
         let spec = serde_json::from_str::<serde_json::Value>(text).and_then(serde_json::from_value);
         let spec = spec.map_err(|error| usage(format!("schema: {error}")));
-        raise(py, spec.and_then(|spec| Ok(Self(downpour_data::Schema::new(spec)?))))
+        raise(py, spec.and_then(|spec| Ok(Self(downpour_features::Schema::new(spec)?))))
     }
 
     /// Returns the schema that `psctl data inspect` suggests, and what the user should check.
@@ -142,7 +143,7 @@ impl Schema {
             };
             let mut notes = suggestion.notes;
             notes.extend(profile.warnings());
-            Ok((Self(downpour_data::Schema::parse(&suggestion.text)?), notes))
+            Ok((Self(downpour_features::Schema::parse(&suggestion.text)?), notes))
         })
     }
 
@@ -154,7 +155,7 @@ impl Schema {
     /// Returns the columns that the schema reads in training or for predictions.
     fn all_columns(&self) -> Vec<&str> {
         let mut columns = self.0.columns();
-        columns.extend(self.0.features().iter().flat_map(downpour_data::Feature::columns));
+        columns.extend(self.0.features().iter().flat_map(downpour_features::Feature::columns));
         columns.into_iter().collect()
     }
 

@@ -13,7 +13,7 @@ pub(crate) fn exception(py: Python<'_>, class: &str, message: String) -> PyErr {
 
 pub(crate) fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
     let class = match error {
-        Error::Usage(_) | Error::Data(downpour_data::Error::Schema(_)) => "UsageError",
+        Error::Usage(_) | Error::Data(downpour_features::Error::Schema(_)) => "UsageError",
         Error::Data(_) => "DataError",
         Error::Checkpoint(_) => "CheckpointError",
         Error::Model(_) => "ModelError",

@@ -68,7 +68,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     // The programs replace this wording with their own.
     downpour_core::setting::set_wording(wording::argument);
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
-    module.add("ENCODING", downpour_data::schema::ENCODING)?;
+    module.add("ENCODING", downpour_features::schema::ENCODING)?;
     module.add("PADDING", downpour_engine::batch::PADDING_KEY.cast_signed())?;
     module.add_class::<cluster::Cluster>()?;
     module.add_class::<cluster::LocalCluster>()?;

@@ -55,7 +55,7 @@ impl Running {
     fn start(
         shared: &Shared,
         paths: Paths,
-        schema: &downpour_data::Schema,
+        schema: &downpour_features::Schema,
         options: Options,
         look_ahead: Option<usize>,
     ) -> Result<Self> {

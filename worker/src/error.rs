@@ -19,8 +19,8 @@ pub enum Error {
 /// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
-impl From<downpour_data::Error> for Error {
-    fn from(error: downpour_data::Error) -> Self {
+impl From<downpour_features::Error> for Error {
+    fn from(error: downpour_features::Error) -> Self {
         Self::Engine(error.into())
     }
 }

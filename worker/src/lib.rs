@@ -12,7 +12,7 @@
 //!
 //! The API is blocking. The SDK owns the network runtime, and the forward and backward passes stay
 //! on the caller's thread because autograd state is thread-local. `downpour-client` handles routing
-//! and retries, and `downpour-data` handles files and hashing.
+//! and retries, `downpour-data` reads files, and `downpour-features` encodes their rows.
 //!
 //! ```no_run
 //! use downpour::{Adagrad, Adam, Cluster, Features, Parquet, Pooling, Step, Table, TrainOptions};

@@ -3,9 +3,9 @@ use std::iter;
 use std::ops::Range;
 use std::rc::Rc;
 
-use downpour_data::{Encoded, Pooling};
 use downpour_engine::Layout;
 use downpour_engine::batch::{JaggedIndices, TableGradient};
+use downpour_features::{Encoded, Pooling};
 use tch::{Device, Kind, Tensor};
 
 #[cfg(doc)]

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use downpour_data::{Batches, Dataset, Encoded, Encoder, Files, Result, Schema};
+use downpour_data::{Batches, Dataset, Files};
+use downpour_features::{Encoded, Encoder, Result, Schema};
 
 /// Returns true for the magic numbers of gzip, zstd and Parquet, which other libraries decode.
 pub fn is_for_another_library(content: &[u8]) -> bool {

@@ -1,7 +1,9 @@
 use std::sync::Arc;
 
+use downpour_features::{Chunk, Encoded, Encoder, Finished, Result, Split};
+
 use crate::split_reader::SplitReader;
-use crate::{Chunk, Dataset, Encoded, Encoder, Finished, InputWatcher, Result, Split};
+use crate::{Dataset, InputWatcher};
 
 /// An iterator over the rows of some splits, in their order and in batches of a fixed size.
 ///
@@ -15,7 +17,7 @@ pub struct Batches {
     reading: Option<OpenSplit>,
     building: Encoded,
     watcher: Option<InputWatcher>,
-    failure: Option<crate::Error>,
+    failure: Option<downpour_features::Error>,
     failed: bool,
 }
 

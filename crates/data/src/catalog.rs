@@ -6,16 +6,16 @@ use arrow_array::cast::AsArray as _;
 use arrow_array::{Array, ArrayRef, BooleanArray, RecordBatch, StringArray};
 use arrow_cast::display::array_value_to_string;
 use arrow_schema::{ArrowError, DataType, Field};
+use downpour_features::encode::canonical::write_uuid;
+use downpour_features::filter::Filter;
+use downpour_features::filter::attribute::{self, Attribute, Truth};
+use downpour_features::{
+    Chunk, Columns, Encoder, Error, FileSpec, KeySpec, Result, Schema, Spec, Split,
+};
 use foldhash::HashMap;
 use serde_json::Value;
 
-use crate::encode::canonical::write_uuid;
-use crate::filter::Filter;
-use crate::filter::attribute::{self, Attribute, Truth};
-use crate::{
-    Chunk, Columns, Encoder, Error, FileSpec, KeySpec, Listed, Result, Schema, Spec, Split,
-    Unlabeled, encode_from_file, row_in_file,
-};
+use crate::{Listed, Unlabeled, encode_from_file, row_in_file};
 
 /// The names that a column of IDs is recognized by, in lower case and without separators.
 const ID_NAMES: [&str; 3] = ["itemid", "item", "id"];

@@ -20,13 +20,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use downpour_core::hash::salt;
 use downpour_core::setting::Setting;
-
-use crate::encode::column::{Column, Scratch, show};
-use crate::split_reader::SplitReader;
-use crate::{
-    Chunk, Dataset, Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec,
-    Split, encode_from_file,
+use downpour_features::encode::column::{Column, Scratch, show};
+use downpour_features::{
+    Chunk, Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec, Split,
 };
+
+use crate::split_reader::SplitReader;
+use crate::{Dataset, encode_from_file};
 use findings::Findings;
 use limits::MissingLimit;
 pub use tally::LargeValues;

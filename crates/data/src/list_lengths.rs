@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::encode::column::Column;
-use crate::encode::rules::PLAIN;
-use crate::{Dataset as _, Error, Files, NumberSpec, Rejects, Result, Schema, Spec, Split};
+use downpour_features::encode::column::Column;
+use downpour_features::encode::rules::PLAIN;
+use downpour_features::{Error, NumberSpec, Result, Schema, Spec, Split};
+
+use crate::{Dataset as _, Files, Rejects};
 
 impl Files {
     /// Returns `schema` with a `length` for each `[[number]]` column that has none and is a list or

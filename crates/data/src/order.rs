@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use downpour_core::hash::mix64;
+use downpour_features::{Encoded, Origin, Part, Split};
 use foldhash::HashMap;
-
-use crate::{Encoded, Origin, Part, Split};
 
 /// Where the rows of a batch are in their data.
 #[derive(Clone, Debug, Default)]

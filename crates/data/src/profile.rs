@@ -19,6 +19,9 @@ use std::sync::Arc;
 
 use arrow_array::ArrayRef;
 use arrow_schema::{DataType, Field};
+use downpour_features::encode::column::{Column, Fault};
+use downpour_features::encode::rules::Rules;
+use downpour_features::{Chunk, Result, Split};
 use serde::{Deserialize, Serialize};
 
 pub use distinct::Distinct;
@@ -29,10 +32,6 @@ pub use quantiles::Quantiles;
 pub use scan::{Scan, Scanned, Statistics};
 pub use suggest::Suggestion;
 pub use values::{Kind, Values, format_time};
-
-use crate::encode::column::{Column, Fault};
-use crate::encode::rules::Rules;
-use crate::{Chunk, Result, Split};
 
 /// The type of columns whose file does not say what they hold.
 const UNTYPED: &str = "text";

@@ -1,7 +1,7 @@
 //! Finds data files, divides them into splits and decodes them into Arrow batches.
 //!
-//! `discover` expands paths into files, with `selector`, `delta` and `filter`. `survey` examines
-//! each file, and `files` plans and opens the splits. All I/O goes through `storage`.
+//! `discover` expands paths into files, with `selector` and `delta`. `survey` examines each file,
+//! and `files` plans and opens the splits. All I/O goes through `storage`.
 
 pub(crate) mod aliases;
 mod avro;

@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use crate::encode::malformed::reason_to_skip;
+use downpour_features::encode::malformed::reason_to_skip;
+use downpour_features::{Chunk, Encoded, Encoder, Error, Result, Split};
+
 use crate::source::row_numbers::locate;
-use crate::{
-    BatchReader, Chunk, Dataset, Encoded, Encoder, Error, Rejects, Result, Split, encode_from_file,
-};
+use crate::{BatchReader, Dataset, Rejects, encode_from_file};
 
 /// One of this many records of a split may be malformed.
 const RECORDS_PER_MALFORMED: u64 = 100;
@@ -17,8 +17,8 @@ const RECORDS_MIN: u64 = 1000;
 /// The longest burst of malformed records that waits for the rest of its split to be judged.
 const BURST_MAX: u64 = 1000;
 
-/// The rows of a split. With a [schema for training](crate::Schema::for_training), it fails only
-/// if more than 1% of them are malformed.
+/// The rows of a split. With a [schema for training](downpour_features::Schema::for_training), it
+/// fails only if more than 1% of them are malformed.
 pub struct SplitReader {
     pub(crate) split: Arc<Split>,
     /// The number of records that have been read.

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use downpour_core::setting::Setting;
+use downpour_features::{Encoded, Error, Result, Schema};
 use downpour_store::BucketPath;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,11 +29,11 @@ use self::folder::FolderStream;
 use self::kafka::KafkaStream;
 use self::outage::OutageGuard;
 use self::pieces::FileReader;
+use crate::Files;
 use crate::source::bucket::Buckets;
 use crate::source::selector::Selector;
 pub use crate::source::selector::is_topic;
 use crate::source::storage::{Entry, Storage, canonical, join};
-use crate::{Encoded, Error, Files, Result, Schema};
 
 /// The shortest time between two searches for new files in a bucket, whose requests cost money.
 const BUCKET_POLL: Duration = Duration::from_secs(2);

@@ -19,12 +19,12 @@ mod layout;
 use std::ops::Range;
 use std::sync::Arc;
 
+use downpour_features::{Encoded, Encoder, Finished, Result, Schema, Split};
+
 use buffer::ShuffleBuffer;
 pub use layout::{TaskLayout, permutation};
 
-use crate::{
-    Batches, Dataset, Encoded, Encoder, Finished, InputWatcher, Result, Schema, Split, prefetching,
-};
+use crate::{Batches, Dataset, InputWatcher, prefetching};
 
 /// Reads the tasks of one epoch, in any order. It keeps at most two buffers in memory.
 pub struct TaskReader {

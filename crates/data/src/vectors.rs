@@ -6,13 +6,14 @@ use std::sync::Arc;
 use arrow_array::{ArrayRef, BinaryArray};
 use arrow_schema::{DataType, Field};
 use downpour_core::setting::Setting;
+use downpour_features::encode::column::{Column, Fault, Scratch};
+use downpour_features::encode::narrow;
+use downpour_features::encode::rules::{PLAIN, Rules};
+use downpour_features::{Error, FileSpec, Result, Salt, Split};
 
-use crate::encode::column::{Column, Fault, Scratch};
-use crate::encode::narrow;
-use crate::encode::rules::{PLAIN, Rules};
 use crate::source::files;
 use crate::source::lines::Lines;
-use crate::{CHUNK_ROWS_MAX, Dataset as _, Error, FileSpec, Result, Salt, Split, TensorFile};
+use crate::{CHUNK_ROWS_MAX, Dataset as _, TensorFile};
 
 /// Files with one ID and one vector per row. In a safetensors file, a tensor is a column.
 #[derive(Clone, Debug, Default)]

@@ -11,7 +11,7 @@ mod prepare;
 mod select;
 
 pub use cache::{RowCache, Selection};
-pub use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
+pub use downpour_features::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
 pub use gradient::TableGradient;
 pub use keys::{UniqueKeys, to_signed, to_unsigned, unique};
 pub use lookup::Rows;

@@ -1,6 +1,7 @@
 use std::fmt;
 
-use downpour_data::{Encoded, describe_rows};
+use downpour_data::describe_rows;
+use downpour_features::Encoded;
 
 /// An error from the SDK.
 #[derive(Debug, thiserror::Error)]
@@ -21,7 +22,7 @@ pub enum Error {
     Cluster(#[from] downpour_client::Error),
     /// The data could not be read.
     #[error(transparent)]
-    Data(#[from] downpour_data::Error),
+    Data(#[from] downpour_features::Error),
     /// A checkpoint could not be read.
     #[error(transparent)]
     Checkpoint(#[from] downpour_checkpoint::Error),

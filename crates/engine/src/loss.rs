@@ -1,6 +1,7 @@
 //! The loss of a schema's labels, independent of any tensor library.
 
-use downpour_data::{Encoded, Label, Objective, Schema, row_in_file};
+use downpour_data::row_in_file;
+use downpour_features::{Encoded, Label, Objective, Schema};
 
 use crate::{Error, Result};
 
@@ -69,5 +70,5 @@ pub(crate) fn out_of_range(label: &Label, value: f32, batch: &Encoded, row: usiz
     );
     let file = origin.split.file.clone();
     let row = row_in_file(&origin.split, origin.row);
-    downpour_data::Error::Value { file, row, column: label.column.clone(), reason }.into()
+    downpour_features::Error::Value { file, row, column: label.column.clone(), reason }.into()
 }

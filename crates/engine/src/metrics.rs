@@ -11,7 +11,7 @@ mod report;
 
 pub use auc::{Auc, UserAuc};
 pub use coverage::Coverage;
-pub use downpour_data::Objective;
+pub use downpour_features::Objective;
 pub use pointwise::{Accuracy, Calibration, LogLoss, NormalizedEntropy, Rmse, log_loss_of_logit};
 pub use ranking::{Ranking, RankingAt, ranks_of};
 pub use report::{Report, Scorer, Scores};

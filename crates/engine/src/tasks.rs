@@ -710,7 +710,7 @@ fn with_known_data_id(mut plan: Plan, known: Option<&v1::TaskQueueView>) -> Plan
 #[cfg(test)]
 mod tests {
     use downpour_core::protocol::task_queue::TaskQueue;
-    use downpour_data::Schema;
+    use downpour_features::Schema;
 
     use super::*;
 

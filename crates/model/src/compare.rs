@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::setting::Setting;
-use downpour_data::{Columns, Schema};
+use downpour_features::{Columns, Schema};
 use serde::Serialize;
 use serde_json::{Value, json};
 

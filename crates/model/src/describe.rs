@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use downpour_core::hash;
 use downpour_core::model::init::ELEMENT_STEP;
-use downpour_data::schema::Part;
-use downpour_data::{Bucket, Keep, Objective, Pooling, Salt, Schema, Source, Transform};
+use downpour_features::schema::Part;
+use downpour_features::{Bucket, Keep, Objective, Pooling, Salt, Schema, Source, Transform};
 use serde::Serialize;
 
 /// The inputs and labels of a schema, with defaults applied and column ranges expanded.
@@ -118,7 +118,7 @@ impl<'a> Inputs<'a> {
 }
 
 impl<'a> Feature<'a> {
-    pub(crate) fn new(feature: &'a downpour_data::Feature) -> Self {
+    pub(crate) fn new(feature: &'a downpour_features::Feature) -> Self {
         let bucketed = |bucket: &'a Bucket| Operand {
             column: &bucket.column,
             boundaries: Some(&bucket.boundaries),

@@ -17,7 +17,7 @@ use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE};
 use downpour_checkpoint::store::{Access, Location, Store, Stored};
 use downpour_core::model::spec::DIM_MAX;
 use downpour_core::model::tensor_bytes::floats;
-use downpour_data::schema::check_encoding;
+use downpour_features::schema::check_encoding;
 pub use features::{
     Column, ColumnKind, Features, FileInfo, FrozenBy, InitInfo, Onnx, TableInfo, Unseen, columns,
 };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use downpour_data::{SamplingRate, Spec};
+use downpour_features::{SamplingRate, Spec};
 use serde::{Deserialize, Serialize};
 
 /// A dense network that can take the weights of any checkpoint of its job.

@@ -17,7 +17,7 @@ use std::str::FromStr;
 use downpour_checkpoint::manifest::{BEST_PROPERTY, DESCRIPTION_PROPERTY, Manifest};
 use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::attachment::AttachmentName;
-use downpour_data::drift::InputProfile;
+use downpour_features::drift::InputProfile;
 use downpour_proto::v1;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

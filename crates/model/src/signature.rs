@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use downpour_data::{Objective, Schema};
+use downpour_features::{Objective, Schema};
 use serde::{Deserialize, Serialize};
 
 /// What is known about a model's outputs and columns. Whatever it does not list is unknown.

@@ -1,7 +1,7 @@
 //! The description of a model, and its form in JSON (docs/reference/export-format.md).
 
-use downpour_data::schema::{ENCODING, check_encoding};
-use downpour_data::{Objective, Schema, Spec};
+use downpour_features::schema::{ENCODING, check_encoding};
+use downpour_features::{Objective, Schema, Spec};
 use serde::{Deserialize, Serialize};
 
 use crate::graph::Check;

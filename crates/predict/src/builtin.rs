@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use downpour_data::{Feature, Schema};
+use downpour_features::{Feature, Schema};
 use downpour_model::signature::{OutputKind, Signature};
 use downpour_model::{BuiltIn, Kind, ModelSpec};
 

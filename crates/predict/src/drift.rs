@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use downpour_core::hash::mix64;
-use downpour_data::drift::{Profile, key_counts};
-use downpour_data::{Encoded, Schema};
+use downpour_features::drift::{Profile, key_counts};
+use downpour_features::{Encoded, Schema};
 
 use crate::Graph;
 use crate::feed::feature_names;

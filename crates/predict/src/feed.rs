@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use downpour_core::model::init::NormalSamples;
-use downpour_data::drift::Lookups;
-use downpour_data::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
-use downpour_data::{Encoded, Pooling, Schema};
+use downpour_features::drift::Lookups;
+use downpour_features::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
+use downpour_features::{Encoded, Pooling, Schema};
 
 use crate::ids::Refusal;
 use crate::onnx::{Graph, Part, Pool, Source};

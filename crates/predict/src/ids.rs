@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use downpour_data::{Encoded, Keys, Schema};
+use downpour_features::{Encoded, Keys, Schema};
 
 use crate::feed::Feed;
 use crate::onnx::proto::TensorProto;
@@ -97,7 +97,7 @@ impl IdNetwork {
     pub(crate) fn fill(&self, batch: &mut Encoded, is_left_out: impl Fn(&str) -> bool) {
         let rows = batch.rows();
         for &(feature, length) in &self.complete {
-            if let downpour_data::Source::Column { column, .. } =
+            if let downpour_features::Source::Column { column, .. } =
                 &self.schema.features()[feature].source
                 && is_left_out(column)
             {

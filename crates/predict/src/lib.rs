@@ -41,8 +41,8 @@ mod tests;
 use std::fmt::Display;
 
 pub use downpour_checkpoint::channel;
-pub use downpour_data::Encoded;
-pub use downpour_data::drift::{Drift, Report, Tally};
+pub use downpour_features::Encoded;
+pub use downpour_features::drift::{Drift, Report, Tally};
 pub use downpour_model::export::{Column, ColumnKind, RowType, Unseen};
 pub use export::Interruptible;
 pub use follow::Follower;
@@ -59,7 +59,7 @@ struct Guide;
 pub enum Error {
     /// The rows to score are invalid. The message names the column and the row.
     #[error(transparent)]
-    Data(#[from] downpour_data::Error),
+    Data(#[from] downpour_features::Error),
     /// A [request](recommend::Request) is invalid.
     #[error("{field}: {problem}")]
     Request {

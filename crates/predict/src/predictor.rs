@@ -8,8 +8,9 @@ use std::sync::Arc;
 use arrow_array::cast::AsArray as _;
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
-use downpour_data::drift::Profile;
-use downpour_data::{Chunk, Encoded, Encoder, Number, Schema, Split, row_in_file, select_inputs};
+use downpour_data::{row_in_file, select_inputs};
+use downpour_features::drift::Profile;
+use downpour_features::{Chunk, Encoded, Encoder, Number, Schema, Split};
 use downpour_model::export::{Damage, Export, Features, columns};
 use downpour_model::signature::Signature;
 
@@ -289,7 +290,7 @@ impl Predictor {
         let origin = &batch.origins[row];
         let file = origin.split.file.clone();
         let row = row_in_file(&origin.split, origin.row);
-        Err(Error::Data(downpour_data::Error::Value { file, row, column, reason }))
+        Err(Error::Data(downpour_features::Error::Value { file, row, column, reason }))
     }
 
     /// Checks `batches`, and appends the features that the model computes unless they have them.
@@ -387,7 +388,7 @@ impl Predictor {
         match &error {
             Error::Runtime(cause) if !column.is_empty() && cause.contains("out of data bounds") => {
                 let reason = format!("a value is missing or too large for the model ({cause})");
-                downpour_data::Error::Column { file: SOURCE.into(), column, reason }.into()
+                downpour_features::Error::Column { file: SOURCE.into(), column, reason }.into()
             }
             _ => error,
         }

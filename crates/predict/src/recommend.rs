@@ -26,9 +26,9 @@ use arrow_select::concat::concat;
 use arrow_select::filter::{filter, filter_record_batch};
 use arrow_select::take::take;
 use downpour_core::setting::Setting;
-use downpour_data::{
-    Chunk, Columns, Encoded, Encoder, FileSpec, KeySpec, Keys, Rows, Schema, Source, Spec,
-    Unlabeled, encode_from_file,
+use downpour_data::{Rows, Unlabeled, encode_from_file};
+use downpour_features::{
+    Chunk, Columns, Encoded, Encoder, FileSpec, KeySpec, Keys, Schema, Source, Spec,
 };
 use foldhash::HashMap;
 
@@ -467,7 +467,7 @@ impl IdHasher {
         let ids = self.keys(rows)?;
         let hash = |row| match ids.row(row) {
             keys @ ([] | [_]) => Ok(keys.first().copied()),
-            _ => Err(Error::Data(downpour_data::Error::Column {
+            _ => Err(Error::Data(downpour_features::Error::Column {
                 file: rows.split.file.clone(),
                 column: self.0.schema().features()[0].name.clone(),
                 reason: format!(

@@ -2,7 +2,7 @@
 //!
 //! The network runs on synthetic rows, so the result does not depend on anyone's data.
 
-use downpour_data::{Encoded, Keys, Pooling};
+use downpour_features::{Encoded, Keys, Pooling};
 use downpour_model::signature::{Side, Signature};
 
 use crate::{ColumnKind, Predictor, Result};

@@ -20,7 +20,7 @@ use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::Sgd;
 use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec};
-use downpour_data::{Salt, Schema};
+use downpour_features::{Salt, Schema};
 use downpour_model::ModelSpec;
 use downpour_model::properties::{DESCRIPTION, GRAPH};
 use downpour_proto::convert::attachment::name_of;

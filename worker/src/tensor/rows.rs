@@ -259,7 +259,7 @@ const EMBEDDING_BAG_SUM: i64 = 0;
 
 #[cfg(test)]
 mod tests {
-    use downpour_data::Pooling;
+    use downpour_features::Pooling;
     use serde::Deserialize;
 
     use super::*;

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-use downpour_data::{Batches, Dataset as _, Encoder};
+use downpour_data::{Batches, Dataset as _};
+use downpour_features::Encoder;
 use downpour_predict::Predictor;
 
 use crate::support::TestCluster;

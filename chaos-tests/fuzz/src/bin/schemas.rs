@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use arrow_array::builder::{ListBuilder, StringBuilder};
 use arrow_array::{ArrayRef, BinaryArray, Float64Array, Int64Array};
-use downpour_data::{Chunk, Encoder, RecordBatch, Schema, Split};
+use downpour_data::RecordBatch;
+use downpour_features::{Chunk, Encoder, Schema, Split};
 use downpour_fuzz::{mutate, rows, write_seeds};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 

@@ -5,7 +5,8 @@
 
 use std::sync::LazyLock;
 
-use downpour_data::{Schema, open};
+use downpour_data::open;
+use downpour_features::Schema;
 use downpour_fuzz::{rows, write_seeds};
 use libfuzzer_sys::fuzz_target;
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use arrow_array::{ArrayRef, Float32Array, RecordBatch};
 use arrow_schema::{DataType, Field};
+use downpour_features::{Chunk, Error, Result, Schema, Split};
 
-use crate::{BatchReader, Chunk, Dataset, Error, Result, Schema, Split};
+use crate::{BatchReader, Dataset};
 
 /// Names a set of files in a message. `files` has one split of each.
 pub(super) fn name(files: &[Split]) -> String {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use downpour_features::encode::column::show;
+use downpour_features::encode::rules::Words;
+use downpour_features::{Label, LabelRule, Objective, Schema, Source, did_you_mean};
+
 use super::tally::{LabelTally, Tally};
 use super::{CheckOptions, LabelUse};
-use crate::encode::column::show;
-use crate::encode::rules::Words;
-use crate::error::did_you_mean;
-use crate::{Label, LabelRule, Objective, Schema, Source};
 
 /// Maximum number of values or columns that a message lists.
 const LISTED_MAX: usize = 10;

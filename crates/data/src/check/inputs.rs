@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use downpour_features::{Chunk, Encoded, Error, Keys, Result, Schema, Source};
+
 use super::DataCheck;
-use crate::{Chunk, Encoded, Error, Keys, Result, Schema, Source};
 
 /// Fewer rows say too little about a column.
 const ROWS_MIN: u64 = 100;

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use crate::input::{Input, Place};
-use crate::{Encoded, Error, Result, Schema, Split};
+use downpour_features::input::{Input, Place};
+use downpour_features::{Encoded, Error, Result, Schema, Split};
 
 /// The most rows between two checks of a limit, and the most whose tokens can be saved.
 pub(super) const LIMIT_ROWS: usize = 8192;

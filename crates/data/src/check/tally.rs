@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_features::{Encoded, Part, Pooling, Schema, Source, Split, Transform};
+
 use super::inputs::InputTally;
-use crate::{Encoded, Part, Pooling, Schema, Source, Split, Transform};
 
 /// Values of at least this magnitude can explain a high loss.
 const LARGE: f32 = 100.0;

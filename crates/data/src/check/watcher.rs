@@ -2,9 +2,10 @@
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 
+use downpour_features::drift::Period;
+use downpour_features::{Encoded, Result, Schema};
+
 use super::limits::{LIMIT_ROWS, MissingLimit};
-use crate::drift::Period;
-use crate::{Encoded, Result, Schema};
 
 /// The rows that are drawn for a period.
 const PERIOD_ROWS: usize = 4096;

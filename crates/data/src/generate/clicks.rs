@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use arrow_array::{ArrayRef, Float32Array, Int32Array, Int64Array, RecordBatch};
 use arrow_schema::{DataType, Field, Schema as ArrowSchema, SchemaRef};
+use downpour_features::{Error, Result};
 use parquet::arrow::ArrowWriter;
 use parquet::basic::{self, ZstdLevel};
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
 use serde::Serialize;
 
 use super::{Ceiling, Row, Sampler, Score, Shape};
-use crate::{Error, Result};
 
 /// Options for [`write_clicks`].
 #[derive(Clone, Debug, PartialEq)]

@@ -3,9 +3,9 @@ use std::io::{BufWriter, Write};
 use std::path::Path;
 
 use downpour_core::hash::mix64;
+use downpour_features::{Error, Result};
 
 use super::{Row, Sampler, Shape, uniform};
-use crate::{Error, Result};
 
 /// Writes rows in the format of the Criteo click logs.
 ///

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use downpour_features::{Chunk, Encoder, Result, Schema, Split};
+
 use super::{Distinct, Statistics};
-use crate::{Chunk, Encoder, Result, Schema, Split, encode_from_file};
+use crate::encode_from_file;
 
 /// The distinct keys of each table of a schema. It encodes rows as training does, and therefore
 /// also fails on the same invalid values.

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use downpour_features::encode::column::Column;
 use serde::{Deserialize, Serialize};
-
-use crate::encode::column::Column;
 
 /// Columns are compared with this many binary ones from either end, where labels usually are.
 const END_COLUMNS: usize = 16;

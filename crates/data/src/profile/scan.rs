@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
 use downpour_core::hash::mix64;
+use downpour_features::{Chunk, Result, Split};
 
-use crate::{Chunk, Dataset, Result, Split};
+use crate::Dataset;
 
 /// Minimum rows that a sample takes from a split, because opening a split has a cost.
 const SAMPLE_SPLIT_ROWS_MIN: u64 = 256;

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 
 use downpour_core::model::spec::{NAME_BYTES_MAX, check_name};
 use downpour_core::setting::Setting;
+use downpour_features::schema::LENGTH_MAX;
+use downpour_features::{Error, Result, Schema, Spec, did_you_mean};
 
 use super::values::DAY_S;
 use super::{ColumnProfile, Kind, Profile, Quantiles, Shape, Values};
-use crate::error::did_you_mean;
-use crate::schema::LENGTH_MAX;
-use crate::{Error, Result, Schema, Spec};
 
 /// Integers and times with at most this many distinct values are categories.
 const CATEGORIES_MAX: u64 = 32;

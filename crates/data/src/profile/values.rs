@@ -5,12 +5,12 @@ use std::ops::Range;
 
 use arrow_schema::DataType;
 use downpour_core::hash::{FNV_OFFSET, fnv1a};
+use downpour_features::encode::canonical;
+use downpour_features::encode::column::{Column, Scratch, show};
 use serde::{Deserialize, Serialize};
 
 use super::separators::Separators;
 use super::{Distinct, Frequent, Quantiles, keep_first};
-use crate::encode::canonical;
-use crate::encode::column::{Column, Scratch, show};
 
 /// Texts that tools write for a missing value, without padding.
 const MARKERS: [&str; 10] = ["", "?", "NA", "N/A", "n/a", "<NA>", "NULL", "null", "None", "\\N"];

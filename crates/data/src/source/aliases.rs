@@ -1,4 +1,5 @@
-//! Merges the [aliases](crate::ColumnSpec::aliases) of a column into it, as rows are read.
+//! Merges the [aliases](downpour_features::ColumnSpec::aliases) of a column into it, as rows are
+//! read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,10 +8,10 @@ use arrow_array::cast::AsArray as _;
 use arrow_array::{Array as _, ArrayRef, BooleanArray, RecordBatch};
 use arrow_schema::{ArrowError, DataType, Field};
 use arrow_select::zip::zip;
+use downpour_features::{Error, Result, Schema};
 
 use super::nested::select_columns;
 use super::split;
-use crate::{Error, Result, Schema};
 
 /// Returns `batch` with a column under each main name of which it has an alias.
 pub(super) fn merge(

@@ -8,12 +8,13 @@ use std::ops::Range;
 
 use arrow_avro::compression::CompressionCodec;
 use arrow_avro::reader::{HeaderInfo, read_header_info};
+use downpour_features::{Chunk, Error, Result};
 
 use crate::source::avro::AvroDecoder;
 use crate::source::lines::OVERHANG;
 use crate::source::split;
 use crate::source::storage::{Cursor, Handle};
-use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result};
+use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX};
 
 pub(crate) const MAGIC: &[u8] = b"Obj\x01";
 const SYNC_BYTES: u64 = 16;

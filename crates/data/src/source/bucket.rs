@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use downpour_features::{Error, Result};
 use downpour_store::{BucketPath, Kind, Problem, Provider};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
@@ -26,7 +27,6 @@ use tokio::runtime::{self, Runtime};
 use tokio::sync::Semaphore;
 
 use crate::source::storage::{CHANGED, Entry, Object, join};
-use crate::{Error, Result};
 
 const BLOCK_BYTES: u64 = 64 << 10;
 /// The size of the download cache of one dataset.

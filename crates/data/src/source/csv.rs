@@ -5,15 +5,13 @@ use std::sync::Arc;
 
 use arrow_array::{ArrayRef, BinaryArray};
 use arrow_buffer::OffsetBuffer;
+use downpour_features::{Chunk, Error, FileSpec, Result, Split, delimited_field};
 
 use crate::source::dialect::{Dialect, MULTILINE, Records};
 use crate::source::files::column_index;
 use crate::source::lines::Lines;
 use crate::source::split::{self, batch};
-use crate::{
-    BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, FileSpec, Result, Split,
-    row_in_file,
-};
+use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, row_in_file};
 
 /// The columns and the syntax of one file.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
@@ -115,7 +113,7 @@ pub(crate) fn open(
     for (target, name) in wanted.iter().enumerate() {
         targets[column_index(name, names, &split.file)?] = Some(target);
     }
-    let fields = Vec::from_iter(wanted.iter().copied().map(split::delimited_field));
+    let fields = Vec::from_iter(wanted.iter().copied().map(delimited_field));
     let schema = Arc::new(arrow_schema::Schema::new(fields));
     let split = split.clone();
     let mut sizes = vec![0; wanted.len()];

@@ -10,6 +10,8 @@ use delta_kernel::engine::arrow_conversion::TryIntoArrow as _;
 use delta_kernel::scan::state::{DvInfo, ScanFile};
 use delta_kernel::table_features::ColumnMappingMode;
 use delta_kernel_default_engine::DefaultEngineBuilder;
+use downpour_features::filter::Partitions;
+use downpour_features::{Error, Result};
 use downpour_store::BucketPath;
 use object_store::ObjectStore;
 use object_store::local::LocalFileSystem;
@@ -18,11 +20,9 @@ use object_store::prefix::PrefixStore;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use crate::filter::Partitions;
 use crate::source::bucket;
 use crate::source::nested::{self, Flat};
 use crate::source::storage::{Object, join};
-use crate::{Error, Result};
 
 const PHYSICAL_NAME: &str = "delta.columnMapping.physicalName";
 pub(crate) const COLUMN_ID: &str = "delta.columnMapping.id";

@@ -3,10 +3,11 @@
 //! The CSV libraries for Rust take only one-byte delimiters and accept malformed quoting without an
 //! error. This parser is strict, which also lets it tell Spark's escaping from that of RFC 4180.
 
-use crate::encode::column::show;
+use downpour_features::encode::column::show;
+use downpour_features::{Error, FileSpec, Format, Result};
+
 use crate::source::lines::{Lines, without_terminator};
 use crate::source::storage::file_name;
-use crate::{Error, FileSpec, Format, Result};
 
 /// How a file writes its fields.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use crate::filter::{self, Partitions};
+use downpour_features::filter::{self, Partitions};
+use downpour_features::{Error, Format, Result};
+
 use crate::source::delta::{Table, TableSchema};
 use crate::source::format::{FileName, is_hidden, is_marker};
 use crate::source::selector::Selector;
 use crate::source::storage::{self, Entry, Object, Storage, file_name, in_parallel, join, parent};
 use crate::source::{frame, iceberg};
-use crate::{Error, Format, Result};
 
 /// A file that was selected. Its content has not been examined.
 #[derive(Clone, Debug)]

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use arrow_array::{ArrayRef, StringArray};
 use arrow_schema::{DataType, Field};
 use downpour_core::hash::mix64;
+use downpour_features::{Chunk, Error, FileSpec, Part, Result, Schema, Split};
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -24,10 +25,7 @@ use crate::source::record::Projection;
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Survey};
 use crate::source::{aliases, csv, iceberg, libfm, split};
-use crate::{
-    BatchReader, CHUNK_ROWS_MAX, Chunk, Dataset, Error, FileSpec, Inventory, Listed, Part, Result,
-    Schema, Split,
-};
+use crate::{BatchReader, CHUNK_ROWS_MAX, Dataset, Inventory, Listed};
 
 /// Minimum number of splits, unless they would become too small. A shuffle mixes sorted data by
 /// combining distant splits.
@@ -42,8 +40,8 @@ const SPLIT_BYTES: (u64, u64) = (64 << 10, 16 << 20);
 const SAMPLE_BYTES: (u64, u64) = (128 << 10, 16 << 20);
 const CACHED_FOOTERS: NonZeroUsize = NonZeroUsize::new(32).unwrap();
 
-/// A [`Dataset`] of files, whose [formats](crate::Format) can be mixed. The list of files is fixed
-/// when it is opened, and clones share it.
+/// A [`Dataset`] of files, whose [formats](downpour_features::Format) can be mixed. The list of
+/// files is fixed when it is opened, and clones share it.
 #[derive(Clone)]
 pub struct Files {
     listing: Arc<Listing>,

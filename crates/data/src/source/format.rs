@@ -1,7 +1,7 @@
 //! Recognizes the format and the compression of a file by its name and its first bytes.
 
-use crate::Format;
-use crate::filter;
+use downpour_features::{Format, filter};
+
 use crate::source::{avro_file, tfrecord};
 
 /// The compression of a whole text or TFRecord file.

@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use downpour_features::{Error, Result};
 use parking_lot::RwLock;
-
-use crate::{Error, Result};
 
 const PREFIX: &str = "<frame ";
 

@@ -10,13 +10,13 @@ use arrow_array::ArrayRef;
 use arrow_cast::display::array_value_to_string;
 use arrow_schema::{DataType, Field, Fields, TimeUnit};
 use chrono::NaiveDate;
+use downpour_features::filter::Partitions;
+use downpour_features::{Error, Result};
 use serde_json::Value;
 
-use crate::filter::Partitions;
 use crate::source::avro_file::AvroFile;
 use crate::source::delta::{COLUMN_ID, LiveFile, Table, TableSchema};
 use crate::source::storage::{Object, Storage, in_parallel};
-use crate::{Error, Result};
 
 // tidy: not a location: a table in a catalog
 const CATALOG_SCHEME: &str = "iceberg://";

@@ -7,8 +7,7 @@ use arrow_array::cast::AsArray as _;
 use arrow_array::{Array as _, ArrayRef, ListArray, StringArray, StructArray, new_null_array};
 use arrow_cast::{CastOptions, cast_with_options};
 use arrow_schema::{ArrowError, DataType, Field, FieldRef};
-
-use crate::encode::column::{INT128, UINT128};
+use downpour_features::encode::column::{INT128, UINT128};
 
 /// Replaces the 128-bit integers of Polars, which Arrow lacks, with text.
 pub(crate) fn without_int128(field: Field) -> Field {

@@ -11,13 +11,12 @@ use std::sync::Arc;
 use arrow_array::ArrayRef;
 use arrow_array::builder::{BinaryBuilder, Float32Builder, ListBuilder, UInt64Builder};
 use arrow_schema::{DataType, Field, Schema};
+use downpour_features::encode::column::show;
+use downpour_features::{Chunk, Error, Result, Split};
 
-use crate::encode::column::show;
 use crate::source::lines::Lines;
 use crate::source::split::{self, batch};
-use crate::{
-    BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Result, Split, row_in_file,
-};
+use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, row_in_file};
 
 pub(crate) fn open(split: &Split, mut lines: Lines, wanted: &[&str]) -> Result<BatchReader> {
     if let Some(&name) = wanted.iter().find(|name| !is_column(name)) {

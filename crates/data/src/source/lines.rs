@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use downpour_features::{Error, Result};
 use parking_lot::Mutex;
 
 use crate::source::avro_file::{self, AvroFile};
 use crate::source::format::Compression;
 use crate::source::storage::{Handle, Storage};
-use crate::{Error, Result};
 
 const BUFFER_BYTES: usize = 128 << 10;
 /// Maximum length of a row. A longer one suggests that the file is not tabular text.

@@ -7,15 +7,15 @@ use std::fmt;
 use std::time::Duration;
 
 use arrow_array::RecordBatch;
+use downpour_features::encode::canonical::write_uuid;
+use downpour_features::{Error, FileSpec, Format, Result, Schema};
 use serde_json::Value;
 
-use crate::encode::canonical::write_uuid;
 use crate::source::avro::AvroDecoder;
 use crate::source::json;
 pub(crate) use crate::source::record::Decoded;
 use crate::source::record::{Outline, Projection};
 use crate::source::rest::Service;
-use crate::{Error, FileSpec, Format, Result, Schema};
 
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(4);
 /// The registry's error code for an unknown schema. A 404 without it comes from a wrong URL.

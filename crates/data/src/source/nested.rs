@@ -7,9 +7,8 @@ use arrow_array::cast::AsArray as _;
 use arrow_array::{Array as _, ArrayRef, BooleanArray, ListArray, RecordBatch};
 use arrow_cast::cast;
 use arrow_schema::{ArrowError, DataType, Field, FieldRef, Fields};
-
-use crate::Error;
-use crate::encode::column::is_vector;
+use downpour_features::Error;
+use downpour_features::encode::column::is_vector;
 
 /// A column that a schema can name: a top-level column, or a field of a struct or of a list of
 /// structs. A Spark ML vector is one column.
@@ -69,7 +68,7 @@ pub fn select_columns<'a>(
     source: &str,
     batch: &RecordBatch,
     names: impl IntoIterator<Item = &'a str>,
-) -> crate::Result<RecordBatch> {
+) -> downpour_features::Result<RecordBatch> {
     let all = flatten(batch.schema_ref().fields());
     let mut fields = Vec::new();
     let mut columns = Vec::new();

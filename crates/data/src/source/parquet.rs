@@ -11,6 +11,8 @@ use arrow_schema::{ArrowError, DataType, Field, Fields, Schema as ArrowSchema, T
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::buf::Reader;
 use bytes::{Buf as _, Bytes};
+use downpour_features::encode::column::{INT128, UINT128};
+use downpour_features::{Chunk, Error, Part, Result, Split};
 use parking_lot::Mutex;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader,
@@ -22,14 +24,13 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaDataReader};
 use parquet::file::reader::{ChunkReader, Length};
 
-use crate::encode::column::{INT128, UINT128};
 use crate::source::bucket::CACHE_BYTES;
 use crate::source::discover::Found;
 use crate::source::files::column_index;
 use crate::source::nested::{self, Flat};
 use crate::source::split::{self, batch};
 use crate::source::storage::{Cursor, Handle};
-use crate::{BatchReader, CHUNK_ROWS_MAX, Chunk, Error, Part, Result, Split};
+use crate::{BatchReader, CHUNK_ROWS_MAX};
 
 /// The metadata at the end of a file.
 pub(crate) struct Footer {

@@ -14,9 +14,9 @@ use arrow_array::{
 };
 use arrow_buffer::{NullBuffer, OffsetBuffer};
 use arrow_schema::{DataType, Field, FieldRef};
+use downpour_features::Result;
+use downpour_features::encode::column::VECTOR_FIELDS;
 
-use crate::Result;
-use crate::encode::column::VECTOR_FIELDS;
 use crate::source::split;
 
 /// An object with more distinct keys than this is listed as one map, and not as one column each.

@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
+use downpour_features::{Chunk, Error, Format, Result, Split};
+
 use crate::source::lines::Lines;
 use crate::source::record::{Decoded, Outline, Projection, Record, Value};
 use crate::source::{json, split, tfrecord};
-use crate::{
-    BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, Format, Result, Split, row_in_file,
-};
+use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, row_in_file};
 
 pub(crate) struct RecordFile {
     pub(crate) split: Split,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use downpour_features::{Error, Result};
 use percent_encoding::percent_decode_str;
 use reqwest::StatusCode;
 use reqwest::blocking::Client;
@@ -9,7 +10,6 @@ use serde_json::Value;
 use url::Url;
 
 use crate::source::bucket::describe;
-use crate::{Error, Result};
 
 pub(crate) struct Service {
     /// The base URL without its credentials, so that messages can show it.

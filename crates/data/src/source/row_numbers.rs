@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
+use downpour_features::{Chunk, Encoded, Encoder, Error, Part, Result, Split};
+
 use super::lines::count_before;
-use crate::{Chunk, Encoded, Encoder, Error, Part, Result, Split};
 
 /// Converts a row number of `split` to a row number in its file.
 ///

@@ -12,9 +12,8 @@ use arrow_array::{ArrayRef, FixedSizeListArray, Float32Array, PrimitiveArray};
 use arrow_buffer::{Buffer, ScalarBuffer};
 use arrow_schema::Field;
 use downpour_core::model::row_format::from_bf16;
+use downpour_features::{Error, Result};
 use serde::Deserialize;
-
-use crate::{Error, Result};
 
 /// The format's limit on the size of the header.
 const HEADER_BYTES_MAX: u64 = 100_000_000;

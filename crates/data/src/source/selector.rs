@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use downpour_features::filter::{Filter, Partitions};
+use downpour_features::{Error, Result};
 use downpour_store::{BucketPath, strip_file_scheme};
 
-use crate::filter::{Filter, Partitions};
 use crate::source::frame::is_frame;
-use crate::{Error, Result};
 
 const WHERE: &str = " where ";
 

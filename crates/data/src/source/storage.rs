@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use downpour_features::{Error, Result};
 use downpour_store::BucketPath;
 
 use crate::source::bucket::{Buckets, Remote};
-use crate::{Error, Result};
 
 /// How far a [`Cursor`] downloads ahead of its position, in bytes.
 pub(crate) const READ_AHEAD: u64 = 8 << 20;

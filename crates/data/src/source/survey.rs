@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use downpour_core::hash::{FNV_OFFSET, fnv1a, mix64};
+use downpour_features::{Columns, Error, FileSpec, Format, Result, Split};
 
 use crate::source::avro_file::AvroFile;
 use crate::source::dialect::{Dialect, Records};
@@ -14,7 +15,6 @@ use crate::source::lines::{Lines, OVERHANG, Rejects};
 use crate::source::record_file::RecordFile;
 use crate::source::storage::{Handle, Storage, file_name};
 use crate::source::{csv, libfm, parquet};
-use crate::{Columns, Error, FileSpec, Format, Result, Split};
 
 /// Number of bytes that the fingerprint covers at each end of a file.
 const FINGERPRINT_BYTES: u64 = 16 << 10;

@@ -2,11 +2,11 @@
 //!
 //! See <https://www.tensorflow.org/tutorials/load_data/tfrecord>.
 
+use downpour_features::{Error, Result};
 use prost::Message;
 
 use crate::source::lines::Lines;
 use crate::source::record::{Record, Value};
-use crate::{Error, Result};
 
 const CHECKSUM_BYTES: usize = 4;
 /// The length of a record and the checksum of that length.

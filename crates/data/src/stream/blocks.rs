@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use arrow_array::RecordBatch;
 use arrow_schema::DataType;
+use downpour_features::encode::malformed::reason_to_skip;
+use downpour_features::{Chunk, Encoded, Encoder, Error, Result, Schema, Split, did_you_mean};
 use parquet::arrow::ArrowWriter;
 
 use super::{Block, Blocks, Content, Record};
-use crate::encode::malformed::reason_to_skip;
-use crate::error::did_you_mean;
 use crate::source::discover::Found;
 use crate::source::nested;
 use crate::source::storage::{Object, Storage};
-use crate::{CHUNK_ROWS_MAX, Chunk, Encoded, Encoder, Error, Files, Result, Schema, Split};
+use crate::{CHUNK_ROWS_MAX, Files};
 
 /// The number of records that a sample should have.
 pub(super) const SAMPLE_RECORDS: usize = 16 << 10;

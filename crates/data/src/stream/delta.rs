@@ -11,6 +11,7 @@ use arrow_array::cast::AsArray as _;
 use arrow_schema::DataType;
 use delta_kernel::actions::deletion_vector::DeletionVectorDescriptor;
 use downpour_core::setting::Setting;
+use downpour_features::{Error, Result, Schema};
 use downpour_store::BucketPath;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ use crate::source::discover::Found;
 use crate::source::lines::Lines;
 use crate::source::selector::Selector;
 use crate::source::storage::{Entry, Object, file_name, join};
-use crate::{Dataset as _, Error, Files, Result, Schema};
+use crate::{Dataset as _, Files};
 
 /// To pass more commits than this, the kernel is faster than reading each of them.
 const STEPS_MAX: u64 = 64;

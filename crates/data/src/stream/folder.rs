@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use downpour_core::hash::{FNV_OFFSET, fnv1a, mix64};
 use downpour_core::setting::Setting;
+use downpour_features::{Error, Format, Result, Schema, filter};
 use downpour_store::BucketPath;
 use parking_lot::Mutex;
 
@@ -17,13 +18,12 @@ use super::pieces::{FileReader, Packer, Piece, SAMPLE_FILES};
 use super::sketch::{self, FileId, Origin, Sketch};
 use super::{BUCKET_POLL, Blocks, Cut, CutLimits, Start, Stream, StreamOptions};
 use super::{from_text, lost, to_text, unix_ms};
-use crate::filter;
+use crate::Files;
 use crate::source::discover::{Finder, Found, Skipped};
 use crate::source::format::FileName;
 use crate::source::lines::Lines;
 use crate::source::selector::Selector;
 use crate::source::storage::{Entry, Object, canonical, file_name, join, parent};
-use crate::{Error, Files, Format, Result, Schema};
 
 /// The most files that a folder may hold.
 const FILES_MAX: usize = 18_000;

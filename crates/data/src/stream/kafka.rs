@@ -5,6 +5,7 @@ use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use downpour_core::setting::Setting;
+use downpour_features::{Chunk, Error, FileSpec, Result, Schema};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +14,7 @@ use super::librdkafka::{Client, EARLIEST, Fetched, Fetcher, LATEST};
 use super::{Blocks, Cut, CutLimits, Start, Stream, StreamOptions};
 use super::{from_text, lost, to_text, unix_ms};
 use crate::source::messages::{Message, MessageDecoder};
-use crate::{CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Chunk, Error, FileSpec, Files, Result, Schema};
+use crate::{CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, Files};
 
 /// The properties without which records would be lost, repeated or read though aborted.
 const REQUIRED: [(&str, &str); 5] = [

@@ -10,10 +10,9 @@ use std::ptr::{null, null_mut};
 use std::sync::{Arc, OnceLock};
 
 use downpour_core::setting::Setting;
+use downpour_features::{Error, Result};
 use libloading::Library;
 use parking_lot::Mutex;
-
-use crate::{Error, Result};
 
 const LIBRARY: &str =
     if cfg!(target_os = "macos") { "librdkafka.1.dylib" } else { "librdkafka.so.1" };

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use downpour_features::{Result, Schema};
+
 use super::{Blocks, Cut, CutLimits, Stream};
+use crate::Files;
 use crate::source::bucket::Buckets;
-use crate::{Files, Result, Schema};
 
 /// A stream whose calls go through [`Buckets::detect_outage`].
 pub(super) struct OutageGuard<S> {

@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use downpour_features::{Error, Result, Schema, Split};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::blocks::{self, RecordReader, Records, SAMPLE_RECORDS};
 use super::{Blocks, Cut, CutLimits, lost, to_text};
+use crate::Files;
 use crate::source::discover::Found;
 use crate::source::lines::Rejects;
 use crate::source::storage::Storage;
 use crate::{CHUNK_ROWS_MAX, Dataset as _};
-use crate::{Error, Files, Result, Schema, Split};
 
 const DEFINITION_BYTES_MAX: usize = 2048;
 /// A cut that has a task examines no more files after this time.

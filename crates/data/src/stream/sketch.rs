@@ -7,11 +7,11 @@
 use std::collections::HashSet;
 
 use downpour_core::hash::{FNV_OFFSET, mix64};
+use downpour_features::{Encoded, Result};
 
 use super::pieces::FileReader;
 use super::{CutLimits, unix_ms};
 use crate::source::discover::Found;
-use crate::{Encoded, Result};
 
 /// The number of rows at the start of a file that identify it.
 const HEAD_ROWS: usize = 256;

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
+use downpour_features::{Encoded, Encoder, Error, Result};
+
 use super::{TaskReader, permutation};
-use crate::{Batches, Encoded, Encoder, Error, Result, prefetching};
+use crate::{Batches, prefetching};
 
 /// The rows of a buffer, as a sequence of blocks. Most buffers have a single block.
 pub(super) struct ShuffleBuffer {

@@ -5,10 +5,11 @@ use std::ops::Range;
 
 use downpour_core::hash::mix64;
 use downpour_core::protocol::task_queue::{Plan, ShuffleShape};
+use downpour_features::{Part, Result, Split};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
-use crate::{Dataset, Part, Result, Split};
+use crate::Dataset;
 
 /// The usual size of a buffer. A larger one mixes better, but costs more to share.
 const BUFFER_ROWS: u64 = 1 << 16;

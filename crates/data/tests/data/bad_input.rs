@@ -1,6 +1,7 @@
 //! Tests that errors for invalid input name the file, row and column.
 
-use downpour_data::{Schema, open};
+use downpour_data::open;
+use downpour_features::Schema;
 
 use crate::{TestDir, message, schema, text};
 
@@ -60,7 +61,8 @@ fn invalid_label_weights_are_rejected() {
         "negative_weight = nan",
         "positive_weight = 2\nobjective = 'regression'",
     ] {
-        let parsed = downpour_data::Schema::parse(&format!("[[label]]\ncolumn = 'y'\n{options}"));
+        let parsed =
+            downpour_features::Schema::parse(&format!("[[label]]\ncolumn = 'y'\n{options}"));
         assert!(parsed.is_err_and(|error| error.to_string().contains("_weight`")), "{options}");
     }
 }

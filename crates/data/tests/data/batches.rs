@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 
-use downpour_data::{Batches, Dataset, Encoded, EpochOptions, describe_rows, open};
+use downpour_data::{Batches, Dataset, EpochOptions, describe_rows, open};
+use downpour_features::Encoded;
 
 use crate::{TestDir, batches, options, schema};
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use downpour_data::{Encoded, Result, Salt, Schema, open};
+use downpour_data::open;
+use downpour_features::{Encoded, Result, Salt, Schema};
 
 use crate::{batches, options};
 

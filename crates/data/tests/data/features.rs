@@ -1,6 +1,6 @@
 //! Tests how the schema converts values into model inputs.
 
-use downpour_data::{Pooling, Salt, Schema, Source};
+use downpour_features::{Pooling, Salt, Schema, Source};
 
 use crate::{message, schema, text};
 

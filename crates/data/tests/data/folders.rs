@@ -1,6 +1,7 @@
 //! Tests of which files a path selects, and of what is said about the others.
 
-use downpour_data::{Dataset as _, Salt, open};
+use downpour_data::{Dataset as _, open};
+use downpour_features::Salt;
 
 use crate::{TestDir, all, message, schema};
 

@@ -3,7 +3,8 @@
 use std::num::NonZeroUsize;
 
 use downpour_data::profile::{Profile, Scan};
-use downpour_data::{Encoded, FileSpec, Schema, Unlabeled, open, open_all_columns};
+use downpour_data::{Unlabeled, open, open_all_columns};
+use downpour_features::{Encoded, FileSpec, Schema};
 use proptest::prelude::*;
 
 use crate::{TestDir, all, batches, message, options, schema, text};
@@ -28,7 +29,7 @@ fn clicks() -> Schema {
     Schema::load(case("schema.toml")).unwrap()
 }
 
-fn read(name: &str, schema: &Schema, split_bytes: u64) -> downpour_data::Result<Encoded> {
+fn read(name: &str, schema: &Schema, split_bytes: u64) -> downpour_features::Result<Encoded> {
     let files = open(&[case(name)], schema)?.split_size(1000, split_bytes);
     let mut batch = batches(files, schema.clone(), options(1000))?.remove(0);
     batch.origins.clear();

@@ -3,7 +3,8 @@
 use std::collections::HashSet;
 
 use downpour_data::generate::{Clicks, Compression, Row, Sampler, Shape, write_clicks};
-use downpour_data::{Schema, open};
+use downpour_data::open;
+use downpour_features::Schema;
 
 use crate::{TestDir, batches, options};
 

@@ -1,7 +1,7 @@
 //! The expected keys come from the Python code in `docs/reference/schema.md` and must never change.
 
 use downpour_core::hash::mix64;
-use downpour_data::Salt;
+use downpour_features::Salt;
 
 #[test]
 fn keys_match_documented_algorithm() {

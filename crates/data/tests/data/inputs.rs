@@ -6,8 +6,9 @@ use std::time::{Duration, SystemTime};
 
 use arrow_array::{ArrayRef, Float64Array, Int64Array};
 use downpour_core::hash::mix64;
-use downpour_data::drift::{DriftMonitor, InputProfile, Period};
-use downpour_data::{Chunk, Encoded, Encoder, InputWatcher, RecordBatch, Result, Schema, Split};
+use downpour_data::{InputWatcher, RecordBatch};
+use downpour_features::drift::{DriftMonitor, InputProfile, Period};
+use downpour_features::{Chunk, Encoded, Encoder, Result, Schema, Split};
 
 /// The rows from which one period is drawn.
 const PERIOD: u64 = 16_384;

@@ -23,9 +23,8 @@ mod vectors;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use downpour_data::{
-    Dataset, Encoded, EpochOptions, Files, Result, Schema, Split, open, read_epoch,
-};
+use downpour_data::{Dataset, EpochOptions, Files, open, read_epoch};
+use downpour_features::{Encoded, Result, Schema, Split};
 
 /// A temporary directory that is deleted on drop.
 struct TestDir(tempfile::TempDir);

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use arrow_array::types::Int32Type;
 use arrow_array::{ArrayRef, DictionaryArray, RecordBatch};
-use downpour_data::{Chunk, Dataset, Encoder, FileSpec, Schema, Split, open, open_all_columns};
+use downpour_data::{Dataset, open, open_all_columns};
+use downpour_features::{Chunk, Encoder, FileSpec, Schema, Split};
 use proptest::prelude::*;
 
 use crate::{TestDir, schema};

@@ -10,7 +10,8 @@ use arrow_array::{
     Int64Array, LargeStringArray, ListArray, RecordBatch, StringArray, Time32MillisecondArray,
     Time64MicrosecondArray,
 };
-use downpour_data::{Dataset, Encoder, Part, Salt, Split, open};
+use downpour_data::{Dataset, open};
+use downpour_features::{Encoder, Part, Salt, Split};
 use parquet::arrow::ArrowWriter;
 use parquet::file::properties::WriterProperties;
 
@@ -118,7 +119,7 @@ fn dictionary_arrays_are_decoded() {
     let values: DictionaryArray<Int32Type> = [Some("7"), None, Some("x")].into_iter().collect();
     let batch = RecordBatch::try_from_iter([("k", Arc::new(values) as ArrayRef)]).expect("a batch");
     let encoder = Encoder::new(schema("dim = 1\n[[key]]\ncolumn = \"k\""));
-    let chunk = downpour_data::Chunk::new(batch, 1);
+    let chunk = downpour_features::Chunk::new(batch, 1);
     let encoded = encoder.encode(&Arc::new(Split::whole("memory")), &chunk).expect("encoded");
     assert_eq!(encoded.features[0].offsets, [0, 1, 1, 2]);
 }

@@ -11,8 +11,8 @@ use arrow_array::{
     StructArray, TimestampMillisecondArray,
 };
 use downpour_data::profile::{ColumnProfile, Profile, Scan, Scanned, TableKeys};
-use downpour_data::{FileSpec, LabelRule, Objective, Schema, Source, Spec, Transform};
 use downpour_data::{open, open_all_columns};
+use downpour_features::{FileSpec, LabelRule, Objective, Schema, Source, Spec, Transform};
 
 use crate::{TestDir, all, message, parquet, schema};
 

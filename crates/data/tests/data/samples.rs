@@ -1,6 +1,7 @@
 //! Tests on the real datasets in this repository and on a generated Criteo sample.
 
-use downpour_data::{Dataset, Schema, generate, open};
+use downpour_data::{Dataset, generate, open};
+use downpour_features::Schema;
 
 use crate::{TestDir, batches, features::CRITEO, options, rows, schema};
 
@@ -10,7 +11,7 @@ fn positives(set: &str, split: &str) -> (usize, usize) {
     let files = open(&[format!("{dir}/{set}/{split}.parquet")], &schema).expect("files");
     let count = rows(&files.splits().expect("splits")).expect("known") as usize;
     let batches = batches(files, schema, options(4096)).expect("batches");
-    assert_eq!(batches.iter().map(downpour_data::Encoded::rows).sum::<usize>(), count);
+    assert_eq!(batches.iter().map(downpour_features::Encoded::rows).sum::<usize>(), count);
     assert!(batches.iter().all(|batch| batch.numbers.iter().all(|x| x.abs() < 20.0)));
     (count, batches.iter().flat_map(|batch| &batch.labels).filter(|label| **label == 1.0).count())
 }

@@ -7,7 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use arrow_array::{ArrayRef, Int64Array, RecordBatch};
 use downpour_data::stream::{Block, Content, CutLimits, Start, Stream, StreamOptions, open_stream};
-use downpour_data::{Dataset as _, Result, Schema, open, open_all_columns};
+use downpour_data::{Dataset as _, open, open_all_columns};
+use downpour_features::{Result, Schema};
 use parquet::arrow::ArrowWriter;
 
 use crate::{TestDir, all, schema};

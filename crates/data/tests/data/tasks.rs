@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arrow_array::{ArrayRef, Float32Array};
 use downpour_data::{
-    BatchReader, CheckOptions, Chunk, DataCheck, Dataset, Encoded, EpochOptions, Part, RecordBatch,
-    Result, Split, SplitOrder, TaskLayout, TaskReader, read_epoch,
+    BatchReader, CheckOptions, DataCheck, Dataset, EpochOptions, RecordBatch, SplitOrder,
+    TaskLayout, TaskReader, read_epoch,
 };
+use downpour_features::{Chunk, Encoded, Part, Result, Split};
 
 use crate::schema;
 

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use downpour_data::{Dataset, Encoder, Part, encode_from_file, open, row_in_file};
+use downpour_data::{Dataset, encode_from_file, open, row_in_file};
+use downpour_features::{Encoder, Part};
 
 use crate::{TestDir, all, batches, message, options, schema, text};
 
@@ -20,7 +21,7 @@ fn csv_handles_quotes_crlf_bom_and_blank_lines() {
 fn quoted_field_can_contain_quotes_and_delimiters() {
     let schema = "dim = 1\n[[key]]\ncolumn = \"a\"";
     let quoted = text("x.csv", "a,b\n\"x,\"\"y\"\"\",1\n", schema).expect("a batch");
-    let key = downpour_data::Salt::new("a").key(b"x,\"y\"");
+    let key = downpour_features::Salt::new("a").key(b"x,\"y\"");
     assert_eq!(quoted.features[0].keys, [key]);
 }
 
@@ -151,7 +152,7 @@ fn value_has_same_key_in_all_formats() {
 
 /// Returns the keys of the texts in the column `a`.
 fn keys_of(texts: &[&str]) -> Vec<u64> {
-    texts.iter().map(|text| downpour_data::Salt::new("a").key(text.as_bytes())).collect()
+    texts.iter().map(|text| downpour_features::Salt::new("a").key(text.as_bytes())).collect()
 }
 
 const KEY: &str = "dim = 1\n[[key]]\ncolumn = 'a'\n";

@@ -10,7 +10,8 @@ use arrow_array::{
 use arrow_buffer::OffsetBuffer;
 use arrow_cast::display::array_value_to_string;
 use arrow_schema::{DataType, Field};
-use downpour_data::{Result, Unlabeled, select_columns};
+use downpour_data::{Unlabeled, select_columns};
+use downpour_features::Result;
 
 use crate::{TestDir, message, parquet, schema};
 

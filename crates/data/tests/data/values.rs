@@ -15,10 +15,8 @@ use arrow_array::{
 };
 use arrow_buffer::{NullBuffer, OffsetBuffer, i256};
 use arrow_schema::{Field, Schema as ArrowSchema};
-use downpour_data::{
-    BatchReader, Chunk, Dataset, Encoded, Encoder, EpochOptions, Keys, Result, Salt, Split,
-    read_epoch,
-};
+use downpour_data::{BatchReader, Dataset, EpochOptions, read_epoch};
+use downpour_features::{Chunk, Encoded, Encoder, Keys, Result, Salt, Split};
 use proptest::prelude::*;
 
 use crate::{message, schema, text};
@@ -182,7 +180,7 @@ fn ids_that_resemble_other_values_keep_their_text() {
 
 #[test]
 fn only_encoding_2_is_accepted() {
-    let parse = |top: &str| downpour_data::Schema::parse(&format!("{top}\n{KEY}"));
+    let parse = |top: &str| downpour_features::Schema::parse(&format!("{top}\n{KEY}"));
     assert_eq!(parse("encoding = 2").unwrap(), parse("").unwrap());
     for encoding in [1, 3] {
         let error = parse(&format!("encoding = {encoding}")).unwrap_err().to_string();

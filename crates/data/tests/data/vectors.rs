@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, Int64Array};
-use downpour_data::{Error, Result, Salt, VectorFiles, VectorTarget};
+use downpour_data::{VectorFiles, VectorTarget};
+use downpour_features::{Error, Result, Salt};
 
 use crate::parquet::{lists, write};
 use crate::{TestDir, all, message, schema};

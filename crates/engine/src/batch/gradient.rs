@@ -2,7 +2,7 @@
 
 use super::{UniqueKeys, unique};
 use crate::spec::TableHandle;
-use downpour_data::pool::add;
+use downpour_features::pool::add;
 
 /// The sparse gradient of a table, with one row per key.
 #[derive(Debug)]

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
-use downpour_data::{Encoded, RowOrder};
+use downpour_data::RowOrder;
+use downpour_features::Encoded;
 
 use super::{JaggedIndices, UniqueKeys, unique};
 use crate::spec::{Layout, TableHandle};

@@ -2,7 +2,7 @@
 
 use downpour_core::simd::instruction_set::InstructionSet;
 use downpour_core::simd::prefetch::Prefetcher;
-use downpour_data::pool::add;
+use downpour_features::pool::add;
 
 /// The number of positions by which rows are fetched ahead of their use.
 const PREFETCH_DISTANCE: usize = 16;

@@ -3,7 +3,8 @@
 use downpour_client::Content;
 use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
-use downpour_data::{Columns, Source, VectorFiles, VectorTarget};
+use downpour_data::{VectorFiles, VectorTarget};
+use downpour_features::{Columns, Source};
 use downpour_model::ModelSpec;
 
 use super::Job;

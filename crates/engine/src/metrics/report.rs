@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use downpour_core::hash::mix64;
-use downpour_data::{Encoded, SamplingCheck, SamplingRate, Schema, describe_rows};
+use downpour_data::describe_rows;
+use downpour_features::{Encoded, SamplingCheck, SamplingRate, Schema};
 use downpour_model::signature::{OutputKind, Signature};
 use serde::{Deserialize, Serialize};
 

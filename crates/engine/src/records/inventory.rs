@@ -2,7 +2,8 @@
 
 use downpour_client::Claim;
 use downpour_core::protocol::claims::Work;
-use downpour_data::{Inventory, Listed, Schema};
+use downpour_data::{Inventory, Listed};
+use downpour_features::Schema;
 use downpour_model::properties::INVENTORY;
 
 use super::DataRecord;

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use downpour_core::setting::Setting;
-use downpour_data::{DataCheck, Schema};
+use downpour_data::DataCheck;
+use downpour_features::Schema;
 use downpour_model::graph::Graph;
 use downpour_model::properties::{DESCRIPTION, GRAPH, WITHDRAWN};
 use downpour_model::signature::Signature;

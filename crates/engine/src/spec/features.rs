@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use downpour_data::{FileSpec, Keep, KeySpec, LabelSpec, NumberSpec, Pooling, Schema, Spec};
+use downpour_features::{FileSpec, Keep, KeySpec, LabelSpec, NumberSpec, Pooling, Schema, Spec};
 
 use super::TableHandle;
 use crate::{Error, Result};

@@ -1,9 +1,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use downpour_data::{
-    CheckOptions, DataCheck, Dataset, Encoded, Files, LabelUse, Listed, Schema, Spec,
-};
+use downpour_data::{CheckOptions, DataCheck, Dataset, Files, LabelUse, Listed};
+use downpour_features::{Encoded, Schema, Spec};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

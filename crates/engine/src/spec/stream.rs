@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use downpour_core::hash::salt;
+use downpour_data::Files;
 use downpour_data::stream::{CutLimits, Start, Stream, StreamOptions, open_stream};
-use downpour_data::{Error as DataError, Files, Schema};
+use downpour_features::{Error as DataError, Schema};
 use downpour_proto::v1;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -139,7 +140,7 @@ impl StreamSource {
         schema: &Schema,
         cursor: &str,
         skip_until_ms: Option<u64>,
-    ) -> downpour_data::Result<String> {
+    ) -> downpour_features::Result<String> {
         let cursor_at = |unix_ms| {
             let start = Start::Time(UNIX_EPOCH + Duration::from_millis(unix_ms));
             let options = StreamOptions { start, ..self.options.source.clone() };
@@ -159,7 +160,7 @@ impl StreamSource {
         stream: &dyn Stream,
         mut cursor: String,
         target: String,
-    ) -> downpour_data::Result<String> {
+    ) -> downpour_features::Result<String> {
         let limits = CutLimits { tasks: 64, task_records: 1 << 24 };
         loop {
             match stream.cut(&cursor, Some(&target), limits) {
@@ -189,7 +190,7 @@ impl StreamSource {
 
 /// Repeats `call` while its source is unavailable. Fails with [`Error::Stopped`] once `is_stopped`.
 pub(crate) fn wait_for_source<T>(
-    mut call: impl FnMut() -> downpour_data::Result<T>,
+    mut call: impl FnMut() -> downpour_features::Result<T>,
     is_stopped: impl Fn() -> bool,
 ) -> Result<T> {
     let mut warned: Option<Instant> = None;

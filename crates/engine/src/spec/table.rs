@@ -5,7 +5,7 @@ use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
 use downpour_core::model::storage::Storage;
-use downpour_data::Salt;
+use downpour_features::Salt;
 
 use super::Adagrad;
 use crate::Result;

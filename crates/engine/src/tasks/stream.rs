@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::quality::{Limits, Scores};
-use downpour_data::Schema;
 use downpour_data::stream::{Cut, CutLimits};
+use downpour_features::Schema;
 use downpour_proto::v1;
 
 use super::Tasks;

@@ -1,7 +1,8 @@
 //! Measures the progress through the data, for learning rate schedules that are given in epochs.
 
 use downpour_client::Session;
-use downpour_data::{Dataset, Part, Split};
+use downpour_data::Dataset;
+use downpour_features::{Part, Split};
 
 use crate::tasks::Tasks;
 
@@ -32,7 +33,7 @@ impl EpochProgress {
         (epoch, rows): (u64, usize),
         dataset: &dyn Dataset,
         shared: Option<&Tasks>,
-    ) -> downpour_data::Result<f32> {
+    ) -> downpour_features::Result<f32> {
         if epoch != self.epoch {
             (self.epoch, self.rows, self.fraction) = (epoch, 0, 0.0);
         }
@@ -58,7 +59,7 @@ impl EpochProgress {
 
 /// Returns the number of rows. Without an estimate, the largest split is read, and the
 /// others are assumed to have as many rows per byte.
-fn size(dataset: &dyn Dataset) -> downpour_data::Result<f64> {
+fn size(dataset: &dyn Dataset) -> downpour_features::Result<f64> {
     let splits = dataset.splits()?;
     if let Some(rows) = dataset.estimated_rows() {
         return Ok(rows.max(1) as f64);
@@ -71,7 +72,7 @@ fn size(dataset: &dyn Dataset) -> downpour_data::Result<f64> {
     let uncounted = || splits.iter().filter(|split| split.rows.is_none());
     if let Some(largest) = uncounted().max_by_key(|split| bytes(split)) {
         let chunks = dataset.open(largest)?.map(|chunk| chunk.map(|chunk| chunk.batch.num_rows()));
-        let counted = chunks.sum::<downpour_data::Result<usize>>()? as f64;
+        let counted = chunks.sum::<downpour_features::Result<usize>>()? as f64;
         rows += counted * uncounted().map(bytes).sum::<u64>() as f64 / bytes(largest) as f64;
     }
     Ok(rows.max(1.0))

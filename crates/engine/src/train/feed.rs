@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::SystemTime;
 
-use downpour_data::{Encoded, Keys};
+use downpour_features::{Encoded, Keys};
 
 use super::reader::ReaderEvent;
 use super::{Input, LoopOptions, OnNonFinite, Steps};

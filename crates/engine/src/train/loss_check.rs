@@ -6,7 +6,8 @@
 use std::collections::VecDeque;
 use std::f64::consts::LN_2;
 
-use downpour_data::{Encoded, Label, LabelUse, LargeValues, Objective};
+use downpour_data::{LabelUse, LargeValues};
+use downpour_features::{Encoded, Label, Objective};
 
 use crate::metrics::Report;
 
@@ -251,7 +252,8 @@ fn show(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use downpour_data::{Batches, Dataset as _, Encoder, Schema};
+    use downpour_data::{Batches, Dataset as _};
+    use downpour_features::{Encoder, Schema};
 
     use super::*;
     use crate::metrics::Scorer;

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use downpour_client::{Clock, DenseCache, PullPosition, Ramp, Slot, StepInfo};
 use downpour_core::id::VariableId;
-use downpour_data::Encoded;
+use downpour_features::Encoded;
 use downpour_node::trace::Span;
 
 use super::metrics_log::MetricsLogger;

@@ -13,9 +13,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
-use downpour_data::{
-    DataCheck, Dataset, Encoded, EpochOptions, Schema, SplitOrder, TaskReader, read_epoch,
-};
+use downpour_data::{DataCheck, Dataset, EpochOptions, SplitOrder, TaskReader, read_epoch};
+use downpour_features::{Encoded, Schema};
 use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
@@ -116,8 +115,8 @@ impl From<Error> for ReaderExit {
     }
 }
 
-impl From<downpour_data::Error> for ReaderExit {
-    fn from(error: downpour_data::Error) -> Self {
+impl From<downpour_features::Error> for ReaderExit {
+    fn from(error: downpour_features::Error) -> Self {
         ReaderExit::Failed(error.into())
     }
 }

@@ -9,7 +9,7 @@ use downpour_core::hash::mix64;
 use downpour_core::protocol::claims::Work;
 use downpour_core::protocol::task_queue::STATE_BYTES_MAX;
 use downpour_core::setting::Setting;
-use downpour_data::Schema;
+use downpour_features::Schema;
 use downpour_proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};

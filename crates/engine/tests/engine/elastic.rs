@@ -15,9 +15,10 @@ use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::id::JobId;
-use downpour_data::{BatchReader, Dataset, Part, Split};
+use downpour_data::{BatchReader, Dataset};
 use downpour_engine::options::TrainOptions;
 use downpour_engine::{CancellationToken, Cluster};
+use downpour_features::{Part, Split};
 use downpour_local::testing::{wait_for, wait_until};
 
 use crate::support::{Counts, TestCluster, push_ones, unshuffled, wait};
@@ -381,11 +382,11 @@ fn fully_trained_task_is_done_even_if_loop_is_dropped() {
 struct PanickingDataset(Vec<Split>);
 
 impl Dataset for PanickingDataset {
-    fn splits(&self) -> downpour_data::Result<Vec<Split>> {
+    fn splits(&self) -> downpour_features::Result<Vec<Split>> {
         Ok(self.0.clone())
     }
 
-    fn open(&self, split: &Split) -> downpour_data::Result<BatchReader> {
+    fn open(&self, split: &Split) -> downpour_features::Result<BatchReader> {
         // The caller's thread reads a sample before the reader starts.
         assert_ne!(std::thread::current().name(), Some("downpour-reader"), "{split:?} is broken");
         Ok(Box::new(std::iter::empty()))

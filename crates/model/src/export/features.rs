@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use downpour_core::model::init::Init;
 use downpour_core::model::spec::Variable;
-use downpour_data::schema::Part;
-use downpour_data::{Schema, Source};
+use downpour_features::schema::Part;
+use downpour_features::{Schema, Source};
 use serde::{Deserialize, Serialize};
 
 use super::RowType;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use downpour_core::model::init::Init;
 use downpour_core::setting::Setting;
-use downpour_data::Encoded;
+use downpour_features::Encoded;
 
 use super::Options;
 use crate::{Predictor, Result, RowType, Unseen};

@@ -7,11 +7,9 @@ use arrow_array::BooleanArray;
 use arrow_select::filter::filter_record_batch;
 use downpour_core::hash::mix64;
 use downpour_core::setting::Setting;
-use downpour_data::drift::Profile;
-use downpour_data::{
-    Chunk, Dataset, Encoded, Encoder, Files, Inventory, Listed, SamplingCheck, SamplingRate,
-    Schema, Split, SplitReader, prefetching,
-};
+use downpour_data::{Dataset, Files, Inventory, Listed, SplitReader, prefetching};
+use downpour_features::drift::Profile;
+use downpour_features::{Chunk, Encoded, Encoder, SamplingCheck, SamplingRate, Schema, Split};
 
 use super::Options;
 use super::parts::Counts;

@@ -4,8 +4,8 @@ use std::sync::{Arc, OnceLock};
 
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
 use arrow_schema::{DataType, Field, Schema};
-use downpour_data::drift::Lookups;
-use downpour_data::{Chunk, Encoded, Keys};
+use downpour_features::drift::Lookups;
+use downpour_features::{Chunk, Encoded, Keys};
 use parking_lot::Mutex;
 
 use super::split::split;

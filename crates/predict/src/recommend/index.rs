@@ -357,7 +357,7 @@ impl Index {
     fn encode(&self, items: &[u32]) -> Result<Encoded> {
         let batch = self.with_all_columns(items.len(), &[&self.item_columns(items)?])?;
         self.model.encode_side(batch, |name| self.is_of_item(name)).map_err(|error| match error {
-            Error::Data(downpour_data::Error::Value { row, column, reason, .. }) => {
+            Error::Data(downpour_features::Error::Value { row, column, reason, .. }) => {
                 let id = items.get(row as usize - 1).map(|&item| self.id(item)).unwrap_or_default();
                 in_catalog(format!("item {id}, column {column:?}: {reason}"))
             }

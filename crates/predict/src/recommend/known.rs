@@ -2,7 +2,7 @@
 
 use downpour_core::model::init::NormalSamples;
 use downpour_core::model::item_set::{self, Counts};
-use downpour_data::{Encoded, Feature, Pooling};
+use downpour_features::{Encoded, Feature, Pooling};
 use downpour_model::signature::Side;
 use serde::Serialize;
 

@@ -51,7 +51,7 @@ pub(super) fn best(
 
 #[cfg(test)]
 mod tests {
-    use downpour_data::Salt;
+    use downpour_features::Salt;
 
     use super::*;
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use arrow_array::{ArrayRef, NullArray, RecordBatch};
 use arrow_schema::{DataType, Field};
 use downpour_core::setting::Setting;
-use downpour_data::{Chunk, Encoded, Encoder, Rows, encode_from_file};
+use downpour_data::{Rows, encode_from_file};
+use downpour_features::{Chunk, Encoded, Encoder};
 use downpour_model::signature::Side;
 
 use super::known;
@@ -162,7 +163,7 @@ impl<'a> Towers<'a> {
             let file = rows.split.file.clone();
             let row = rows.chunk.rows[at / self.dim()];
             let reason = format!("the model's `{}` vector is not finite", VECTORS[side]);
-            return Err(downpour_data::Error::Row { file, row, reason }.into());
+            return Err(downpour_features::Error::Row { file, row, reason }.into());
         }
         Ok((inputs, vectors))
     }

@@ -9,7 +9,8 @@ use std::time::Instant;
 use anyhow::{Context as _, anyhow, bail};
 use arrow_array::{ArrayRef, FixedSizeListArray, Float32Array};
 use arrow_schema::{DataType, Field};
-use downpour_data::{Encoder, FileSpec, Rows, Unlabeled, encode_from_file};
+use downpour_data::{Rows, Unlabeled, encode_from_file};
+use downpour_features::{Encoder, FileSpec};
 use downpour_predict::{Drift, Output, Predictor, Report, Tally};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -257,7 +258,7 @@ fn score(
     format: Format,
 ) -> anyhow::Result<Tally> {
     let encoder = Encoder::new(model.schema().clone());
-    let score_chunk = |rows: downpour_data::Result<Rows>, tally: &mut Tally| {
+    let score_chunk = |rows: downpour_features::Result<Rows>, tally: &mut Tally| {
         let Rows { split, chunk, kept: mut columns } = rows?;
         let encoded = encode_from_file(&encoder, &split, &chunk)?;
         let mut values = model.run_and_count(&[&encoded], tally)?.values;

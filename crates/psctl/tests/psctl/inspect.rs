@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use downpour_data::{Batches, Dataset as _, Encoder, Schema};
+use downpour_data::{Batches, Dataset as _};
 use downpour_engine::batch::TableGradient;
 use downpour_engine::{CancellationToken, Cluster, OnNonFinite, Table};
+use downpour_features::{Encoder, Schema};
 use downpour_local::testing::{Output, psctl, run, wait_for};
 use downpour_local::{LocalCluster, Options};
 use serde_json::Value;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use downpour::{CheckOptions, DataCheck, Job, LabelUse, Paths, Result, Schema, Source as _};
-use downpour_data::Spec;
+use downpour_features::Spec;
 
 use crate::config::Config;
 

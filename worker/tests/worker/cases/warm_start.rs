@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use downpour::engine::{self, CancellationToken};
-use downpour_data::Salt;
+use downpour_features::Salt;
 
 use super::{Case, assert_contains};
 

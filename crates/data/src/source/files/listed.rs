@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use downpour_core::hash::{mix64, salt};
 use downpour_core::routing::shard_of;
+use downpour_features::{Error, FileSpec, Result, Schema};
 use lru::LruCache;
 
 use super::{CACHED_FOOTERS, Files, Listing, SAMPLE_BYTES, Summary, describe};
@@ -12,7 +13,6 @@ use crate::source::format::FileName;
 use crate::source::inventory::{Inventory, stamp};
 use crate::source::storage::{self, Storage, in_parallel};
 use crate::source::survey::{Expected, Survey};
-use crate::{Error, FileSpec, Result, Schema};
 
 /// The number of files that are examined between two reports of progress.
 const BATCH_FILES: usize = 1024;

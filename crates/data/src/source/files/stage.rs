@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Once, OnceLock};
 
-use crate::Split;
+use downpour_features::Split;
+
 use crate::source::bucket::Remote;
 use crate::source::parquet::Scan;
 use crate::source::storage::Handle;

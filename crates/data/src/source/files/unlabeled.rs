@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use arrow_array::{ArrayRef, new_empty_array};
 use arrow_schema::{DataType, Field, Fields};
+use downpour_features::{Chunk, Error, FileSpec, Result, Schema, Split};
 
 use super::{Files, Listing, SPLIT_ROWS, Summary, names};
 use crate::source::avro_file::AvroFile;
@@ -12,9 +13,7 @@ use crate::source::parquet::Footer;
 use crate::source::storage::in_parallel;
 use crate::source::survey::{Content, DataFile, Expected};
 use crate::source::{kept, libfm, nested};
-use crate::{
-    Chunk, Dataset as _, Error, FileSpec, Listed, Result, Schema, Split, prefetching, row_in_file,
-};
+use crate::{Dataset as _, Listed, prefetching, row_in_file};
 
 /// The number of files that give the kept columns of all parts their types.
 const TYPED_FILES_MAX: usize = 256;
@@ -28,7 +27,7 @@ pub struct Unlabeled {
 /// Consecutive rows of an [`Unlabeled`] dataset.
 pub struct Rows {
     pub split: Arc<Split>,
-    /// The model's input columns, for an [`Encoder`](crate::Encoder).
+    /// The model's input columns, for an [`Encoder`](downpour_features::Encoder).
     pub chunk: Chunk,
     /// One array for each of [`Unlabeled::kept`].
     pub kept: Vec<ArrayRef>,

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use downpour_features::{Error, Result};
 use serde_json::Value;
 use url::{Url, form_urlencoded};
 
 use crate::source::rest::Service;
-use crate::{Error, Result};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Separates the levels of a namespace in a URL.

@@ -4,10 +4,11 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::sync::{Arc, LazyLock};
 
+use downpour_features::{Chunk, Encoded, Encoder, Split};
 use proptest::prelude::*;
 
 use super::*;
-use crate::{Chunk, Dataset as _, Encoded, Encoder, Split};
+use crate::Dataset as _;
 
 const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cases/formats");
 

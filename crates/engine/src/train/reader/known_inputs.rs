@@ -6,8 +6,9 @@ use std::sync::mpsc::Receiver;
 use std::time::{Instant, SystemTime};
 
 use downpour_client::Session;
-use downpour_data::drift::{DriftMonitor, InputProfile, Period};
-use downpour_data::{DataCheck, InputWatcher, Schema};
+use downpour_data::{DataCheck, InputWatcher};
+use downpour_features::Schema;
+use downpour_features::drift::{DriftMonitor, InputProfile, Period};
 use downpour_model::properties::{INPUT_PROFILE, LIST_FEATURES};
 
 use crate::connection::Connection;

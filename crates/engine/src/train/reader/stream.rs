@@ -7,7 +7,8 @@ use std::sync::mpsc::{Receiver, sync_channel};
 
 use downpour_core::setting::Setting;
 use downpour_data::stream::{Block, Content, Record};
-use downpour_data::{LabelUse, Objective, Origin, RowOrder, Schema, permutation};
+use downpour_data::{LabelUse, RowOrder, permutation};
+use downpour_features::{Objective, Origin, Schema};
 
 use super::{KnownInputs, Reader, ReaderEvent, ReaderExit, batch_rows};
 use crate::batch::PreparedBatch;
@@ -256,7 +257,7 @@ impl<'a> StreamReader<'a> {
                 Setting::MaxMalformed
             );
             let file = self.source.path.clone();
-            return Err(downpour_data::Error::File { file, reason }.into());
+            return Err(downpour_features::Error::File { file, reason }.into());
         }
         for problem in malformed.iter().take(LOGGED_MAX) {
             tracing::warn!("skipped a malformed record: {problem}");

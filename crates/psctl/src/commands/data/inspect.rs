@@ -8,7 +8,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use downpour_data::profile::{Profile, Scan, Scanned, Statistics, TableKeys};
 use downpour_data::stream::{Stream, StreamOptions, is_topic, open_stream};
-use downpour_data::{Dataset as _, Files, Schema, Spec, open_all_columns};
+use downpour_data::{Dataset as _, Files, open_all_columns};
+use downpour_features::{Schema, Spec};
 use serde::Serialize;
 
 use super::columns::{self, Column, approximate};

@@ -12,8 +12,8 @@ use downpour_core::model::spec::{
     BLOCK_FLOATS_DEFAULT, DenseSpec, REPLICAS_MAX, SHARDS_MAX, Shape, TableSpec, VariableSpec,
 };
 use downpour_core::routing::shard_of;
-use downpour_data::Schema;
 use downpour_data::profile::Distinct;
+use downpour_features::Schema;
 use serde::Serialize;
 
 use crate::cli::Exit;

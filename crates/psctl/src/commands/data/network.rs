@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::spec::{Shape, VariableSpec};
-use downpour_data::{Batches, Dataset as _, Encoder, Files, Schema};
+use downpour_data::{Batches, Dataset as _, Files};
+use downpour_features::{Encoder, Schema};
 use downpour_proto::tensor::KEY_BYTES;
 use serde::Serialize;
 

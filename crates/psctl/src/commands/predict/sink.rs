@@ -14,7 +14,7 @@ use arrow_array::{ArrayRef, RecordBatch};
 use arrow_cast::display::{ArrayFormatter, FormatOptions};
 use arrow_schema::{DataType, Field, Schema, SchemaRef};
 use downpour_checkpoint::store::{Access, Location, Store};
-use downpour_data::{Part, Split};
+use downpour_features::{Part, Split};
 use downpour_local::Interrupt;
 use downpour_predict::Interruptible;
 use parquet::arrow::arrow_writer::ArrowWriterOptions;

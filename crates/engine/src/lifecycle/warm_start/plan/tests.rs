@@ -1,4 +1,4 @@
-use downpour_data::Schema;
+use downpour_features::Schema;
 use downpour_model::{BuiltIn, Network, Options};
 
 use super::*;

@@ -1,6 +1,6 @@
 use std::fmt;
 
-/// An error from reading data. The message names the file, row and column where applicable.
+/// An error from reading or encoding data. It names the file, row and column where applicable.
 ///
 /// Rows are numbered from 1: by line in a text file (the header is line 1), and by row in a Parquet
 /// file.
@@ -32,15 +32,15 @@ pub enum Error {
     Value { file: String, row: u64, column: String, reason: String },
 }
 
-/// The result type of this crate.
+/// The result of reading or encoding data.
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    pub(crate) fn file(file: impl Into<String>, reason: impl fmt::Display) -> Self {
+    pub fn file(file: impl Into<String>, reason: impl fmt::Display) -> Self {
         Self::File { file: file.into(), reason: reason.to_string() }
     }
 
-    pub(crate) fn schema(reason: impl Into<String>) -> Self {
+    pub fn schema(reason: impl Into<String>) -> Self {
         Self::Schema(reason.into())
     }
 }
@@ -61,7 +61,7 @@ fn missing_column(column: &str, present: &[String], hint: Option<&str>) -> Strin
 }
 
 /// Returns the name in `present` that `wanted` is most likely a misspelling of.
-pub(crate) fn did_you_mean<'a>(wanted: &str, present: &'a [String]) -> Option<&'a str> {
+pub fn did_you_mean<'a>(wanted: &str, present: &'a [String]) -> Option<&'a str> {
     let wanted = wanted.to_lowercase();
     present
         .iter()

@@ -63,7 +63,7 @@ impl Schema {
 
     /// Fails if a `[[column]]` has no effect. A schema for other data than the training data may
     /// have lost the inputs that used it.
-    pub(crate) fn require_used_columns(&self) -> Result<()> {
+    pub fn require_used_columns(&self) -> Result<()> {
         let mut used = self.columns();
         used.extend(self.features.iter().flat_map(Feature::columns));
         match self.spec.columns.iter().find(|column| !used.contains(&*column.name)) {
@@ -76,7 +76,7 @@ impl Schema {
     }
 
     /// Returns a hash of the parsed condition, or 0 if there is none.
-    pub(crate) fn condition_id(&self) -> u64 {
+    pub fn condition_id(&self) -> u64 {
         self.condition.as_ref().map_or(0, super::Filter::id)
     }
 

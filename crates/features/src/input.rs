@@ -3,21 +3,22 @@
 use crate::{Encoded, Schema};
 
 /// A feature, a column of numbers or a label.
-pub(crate) struct Input<'a> {
-    pub(crate) columns: Vec<&'a str>,
-    pub(crate) place: Place,
+pub struct Input<'a> {
+    pub columns: Vec<&'a str>,
+    pub place: Place,
 }
 
 /// Where a batch has the values of an [`Input`].
 #[derive(Clone, Copy)]
-pub(crate) enum Place {
+pub enum Place {
     Feature(usize),
     Number { index: usize, width: usize },
     Label { index: usize, width: usize },
 }
 
 impl Place {
-    pub(crate) fn is_missing(self, batch: &Encoded, row: usize) -> bool {
+    #[inline]
+    pub fn is_missing(self, batch: &Encoded, row: usize) -> bool {
         match self {
             Self::Feature(index) => {
                 let offsets = &batch.features[index].offsets;
@@ -31,7 +32,7 @@ impl Place {
 
 impl<'a> Input<'a> {
     /// Returns the features, the numbers and the labels, in the order of a drift report.
-    pub(crate) fn all(schema: &'a Schema) -> Vec<Self> {
+    pub fn all(schema: &'a Schema) -> Vec<Self> {
         let features = schema.features().iter().enumerate().map(|(index, feature)| {
             // A list that has given its only key to a target was not empty.
             let target = schema.target.filter(|target| target.list == index);

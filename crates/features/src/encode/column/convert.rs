@@ -12,11 +12,11 @@ use super::{Column, Fault, INT128, Text, UINT128, Values, Vector, Width};
 use crate::encode::canonical::Moment;
 use crate::encode::rules::{PLAIN, Rules};
 
-pub(crate) const VECTOR_FIELDS: [&str; 4] = ["type", "size", "indices", "values"];
+pub const VECTOR_FIELDS: [&str; 4] = ["type", "size", "indices", "values"];
 
 impl<'a> Column<'a> {
     /// Wraps `array`, which `field` describes. Fails if the type is not supported.
-    pub(crate) fn new(field: &Field, array: &'a ArrayRef, rules: &'a Rules) -> Result<Self, Fault> {
+    pub fn new(field: &Field, array: &'a ArrayRef, rules: &'a Rules) -> Result<Self, Fault> {
         let list = |item: &Field, offsets, items: &'a ArrayRef| match item.data_type() {
             DataType::Struct(fields) if !is_vector(fields) => {
                 Err(name_a_field("a list of structs", field, fields))
@@ -161,7 +161,7 @@ impl<'a> Column<'a> {
 }
 
 /// Returns true for the struct in which Spark stores the vectors of `ml` and `mllib`.
-pub(crate) fn is_vector(fields: &Fields) -> bool {
+pub fn is_vector(fields: &Fields) -> bool {
     fields.iter().map(|field| field.name().as_str()).eq(VECTOR_FIELDS)
 }
 

@@ -14,7 +14,7 @@ type Truths = Result<Vec<Truth>, String>;
 
 /// A value of SQL's logic. In this order, `and` is the minimum and `or` is the maximum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Truth {
+pub enum Truth {
     False,
     Unknown,
     True,
@@ -27,7 +27,7 @@ impl From<bool> for Truth {
 }
 
 /// Evaluates `and`, `or` or `not` on the results of its parts.
-pub(crate) fn combine(filter: &Filter, evaluate: impl Fn(&Filter) -> Truths) -> Truths {
+pub fn combine(filter: &Filter, evaluate: impl Fn(&Filter) -> Truths) -> Truths {
     let mut parts = filter.parts().iter().map(evaluate);
     let mut truths = parts.next().transpose()?.unwrap_or_default();
     let is_any = matches!(filter, Filter::Any(_));
@@ -55,7 +55,8 @@ pub(crate) fn evaluate_rows(filter: &Filter, batch: &RecordBatch) -> Truths {
     Attribute::new(column).map_err(|error| error.to_string())?.evaluate(filter)
 }
 
-pub(crate) struct Attribute {
+/// A column that is prepared for conditions.
+pub struct Attribute {
     /// The distinct values. `None` is a null, an empty text or NaN.
     values: Vec<Option<Operand>>,
     /// The index in `values` of each item's value, or of each element of the lists.
@@ -67,7 +68,7 @@ pub(crate) struct Attribute {
 }
 
 impl Attribute {
-    pub(crate) fn new(column: &ArrayRef) -> Result<Self, ArrowError> {
+    pub fn new(column: &ArrayRef) -> Result<Self, ArrowError> {
         let lists = column.as_list_opt::<i32>();
         let elements = lists.map_or(column, |lists| lists.values());
         let is_float = elements.data_type().is_floating();
@@ -89,7 +90,7 @@ impl Attribute {
     }
 
     /// Returns each item's value, with minus infinity for a missing one, if all are numbers.
-    pub(crate) fn numbers(&self) -> Option<Vec<f64>> {
+    pub fn numbers(&self) -> Option<Vec<f64>> {
         let number = |&code: &u32| {
             self.values[code as usize].as_ref().map_or(Some(f64::NEG_INFINITY), Operand::number)
         };
@@ -97,7 +98,7 @@ impl Attribute {
     }
 
     /// Evaluates a condition on this column alone, for each item.
-    pub(crate) fn evaluate(&self, filter: &Filter) -> Truths {
+    pub fn evaluate(&self, filter: &Filter) -> Truths {
         let Some(offsets) = &self.offsets else {
             let truths = self.evaluate_values(filter)?;
             return Ok(self.codes.iter().map(|&code| truths[code as usize]).collect());

@@ -1,6 +1,6 @@
 //! Hive partitions (`day=2026-12-01/`) and the conditions that select them or rows.
 
-pub(crate) mod attribute;
+pub mod attribute;
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -9,11 +9,11 @@ use downpour_core::hash::{mix64, salt};
 use percent_encoding::percent_decode_str;
 
 /// The names and values of a file's partition columns. A null value is `None`.
-pub(crate) type Partitions = Vec<(String, Option<String>)>;
+pub type Partitions = Vec<(String, Option<String>)>;
 
 /// Returns the partitions that the folder names in `path` state. The innermost of two folders with
 /// the same column counts.
-pub(crate) fn partitions(folder: &str) -> Partitions {
+pub fn partitions(folder: &str) -> Partitions {
     let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let mut found = Partitions::new();
     for (name, value) in folder.split('/').filter_map(partition) {
@@ -26,13 +26,13 @@ pub(crate) fn partitions(folder: &str) -> Partitions {
 }
 
 /// Splits a folder name into a column and a value, both escaped.
-pub(crate) fn partition(name: &str) -> Option<(&str, &str)> {
+pub fn partition(name: &str) -> Option<(&str, &str)> {
     name.split_once('=').filter(|(column, _)| !column.is_empty() && !column.starts_with('.'))
 }
 
 /// A condition on partition columns or on a catalog's, in the syntax of SQL's `WHERE`.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Filter {
+pub enum Filter {
     All(Vec<Filter>),
     Any(Vec<Filter>),
     Not(Box<Filter>),
@@ -41,8 +41,9 @@ pub(crate) enum Filter {
     Compare(String, &'static [Ordering], Literal),
 }
 
+/// The value that a column is compared with.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Literal {
+pub struct Literal {
     pub(crate) text: String,
     /// Quotes matter only for a column whose type is text. A folder's name has no type.
     pub(crate) is_quoted: bool,
@@ -51,7 +52,7 @@ pub(crate) struct Literal {
 type Fallible<T> = Result<T, String>;
 
 impl Filter {
-    pub(crate) fn parse(text: &str) -> Fallible<Self> {
+    pub fn parse(text: &str) -> Fallible<Self> {
         let mut parser = Parser { rest: text, depth: 0 };
         let filter = parser.any()?;
         match parser.rest.trim() {
@@ -87,11 +88,11 @@ impl Filter {
         }
     }
 
-    pub(crate) fn comparisons(&self) -> usize {
+    pub fn comparisons(&self) -> usize {
         self.parts().iter().map(Self::comparisons).sum::<usize>().max(1)
     }
 
-    pub(crate) fn columns(&self) -> BTreeSet<&str> {
+    pub fn columns(&self) -> BTreeSet<&str> {
         match self {
             Self::All(parts) | Self::Any(parts) => parts.iter().flat_map(Self::columns).collect(),
             Self::Not(part) => part.columns(),
@@ -101,7 +102,7 @@ impl Filter {
 
     /// Evaluates the condition in SQL's three-valued logic. A comparison with a null, or with a
     /// column that is not among `partitions`, is unknown (`None`).
-    pub(crate) fn evaluate(&self, partitions: &Partitions) -> Fallible<Option<bool>> {
+    pub fn evaluate(&self, partitions: &Partitions) -> Fallible<Option<bool>> {
         let value = |column| {
             partitions.iter().find(|(name, _)| name == column).map(|partition| &partition.1)
         };

@@ -1,10 +1,12 @@
+//! Turns the values of Arrow columns into keys, numbers and labels.
+
 mod bag;
 pub mod canonical;
-pub(crate) mod column;
+pub mod column;
 pub(crate) mod encoded;
 pub mod hash;
-pub(crate) mod malformed;
-pub(crate) mod rules;
+pub mod malformed;
+pub mod rules;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -44,11 +46,11 @@ impl Encoder {
 
     /// Creates an encoder that rejects the records for which the schema's condition is unknown. A
     /// renamed field would otherwise use up a stream without a word.
-    pub(crate) fn for_stream(schema: &Schema) -> Self {
+    pub fn for_stream(schema: &Schema) -> Self {
         Self { reads_stream: true, ..Self::new(schema.clone()) }
     }
 
-    pub(crate) fn rules(&self, column: &str) -> &Rules {
+    pub fn rules(&self, column: &str) -> &Rules {
         self.own_rules.get(column).unwrap_or(&self.rules)
     }
 
@@ -75,12 +77,7 @@ impl Encoder {
 
     /// Encodes `chunk` and appends it to `out`. After an error, whose row is numbered as in
     /// `chunk`, `out` has [unfinished rows](Encoded::discard_unfinished).
-    pub(crate) fn append(
-        &self,
-        out: &mut Encoded,
-        split: &Arc<Split>,
-        chunk: &Chunk,
-    ) -> Result<()> {
+    pub fn append(&self, out: &mut Encoded, split: &Arc<Split>, chunk: &Chunk) -> Result<()> {
         let selected = self.schema.filter(split, chunk, self.reads_stream)?;
         let chunk = selected.as_ref().unwrap_or(chunk);
         let batch = &chunk.batch;
@@ -361,7 +358,7 @@ fn transform<'o>(
 
 /// Converts to `f32`. Fails if the result is not finite.
 #[inline]
-pub(crate) fn narrow(x: f64) -> std::result::Result<f32, Fault> {
+pub fn narrow(x: f64) -> std::result::Result<f32, Fault> {
     let narrow = x as f32;
     if narrow.is_finite() { Ok(narrow) } else { Err(format!("{x} is not a finite 32-bit float")) }
 }

@@ -326,7 +326,7 @@ pub struct LabelSpec {
 
 impl FileSpec {
     /// Checks the delimiter and the escape character, which may also come from flags.
-    pub(crate) fn check_syntax(&self) -> Result<()> {
+    pub fn check_syntax(&self) -> Result<()> {
         if let Some(delimiter) = &self.delimiter
             && (delimiter.is_empty() || delimiter.contains(['\n', '\r', '"']))
         {
@@ -350,7 +350,7 @@ impl Default for Columns {
 }
 
 impl Columns {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         matches!(self, Self::Many(names) if names.is_empty())
     }
 

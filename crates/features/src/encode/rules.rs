@@ -4,16 +4,15 @@ use crate::encode::canonical;
 
 /// The words that mean "no value".
 #[derive(Clone, Debug)]
-pub(crate) struct Rules {
+pub struct Rules {
     pub(crate) missing: Words,
 }
 
 /// The rules without missing-value words, for weights and vectors.
-pub(crate) static PLAIN: Rules =
-    Rules { missing: Words { texts: Vec::new(), numbers: Vec::new() } };
+pub static PLAIN: Rules = Rules { missing: Words { texts: Vec::new(), numbers: Vec::new() } };
 
 impl Rules {
-    pub(crate) fn new(missing: &[String]) -> Self {
+    pub fn new(missing: &[String]) -> Self {
         Self { missing: Words::new(missing) }
     }
 
@@ -44,14 +43,14 @@ impl Rules {
 
 /// A list of words from the schema, such as `missing` or `positive`, prepared for matching.
 #[derive(Clone, Debug)]
-pub(crate) struct Words {
+pub struct Words {
     texts: Vec<Vec<u8>>,
     /// The words that are numbers.
     pub(crate) numbers: Vec<f64>,
 }
 
 impl Words {
-    pub(crate) fn new(words: &[String]) -> Self {
+    pub fn new(words: &[String]) -> Self {
         let mut texts = Vec::from_iter(words.iter().map(|word| word.as_bytes().to_vec()));
         let mut numbers = Vec::new();
         let mut scratch = String::new();
@@ -76,7 +75,7 @@ impl Words {
     }
 
     #[inline]
-    pub(crate) fn has_text(&self, text: &[u8]) -> bool {
+    pub fn has_text(&self, text: &[u8]) -> bool {
         self.texts.iter().any(|word| word == text)
     }
 }

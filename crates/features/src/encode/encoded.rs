@@ -12,7 +12,7 @@ pub struct Encoded {
     /// Numeric features, row-major with shape `[rows, schema.numbers().len()]`.
     pub numbers: Vec<f32>,
     /// For each of `numbers`, whether it is the default of a missing value.
-    pub(crate) missing_numbers: Vec<bool>,
+    pub missing_numbers: Vec<bool>,
     /// Labels, row-major with shape `[rows, schema.labels().len()]`. A missing label is NaN.
     pub labels: Vec<f32>,
     /// Sample weights, one per row. Empty if the schema has no weight column, in which case every
@@ -22,13 +22,12 @@ pub struct Encoded {
     pub users: Vec<u64>,
     /// The source location of each row.
     pub origins: Vec<Origin>,
-    /// Splits whose rows are all in this or earlier batches. [`crate::Batches`] reports each split
-    /// once.
+    /// Splits whose rows are all in this or earlier batches. A reader reports each split once.
     pub finished: Vec<Finished>,
     /// Whether it is the short last batch of a shuffle buffer or an epoch, which a loop may drop.
     pub is_leftover: bool,
     /// The ascending [slots](Encoded::slots) that have no row.
-    pub(crate) gaps: Vec<usize>,
+    pub gaps: Vec<usize>,
 }
 
 /// A split whose rows have all been yielded.
@@ -161,13 +160,13 @@ impl Encoded {
     }
 
     /// Returns the rows that are in a range of slots.
-    pub(crate) fn rows_of(&self, slots: Range<usize>) -> Range<usize> {
+    pub fn rows_of(&self, slots: Range<usize>) -> Range<usize> {
         let row = |slot| slot - self.gaps.partition_point(|&gap| gap < slot);
         row(slots.start)..row(slots.end)
     }
 
     /// Like [`Encoded::extend`], for a range of slots.
-    pub(crate) fn extend_slots(&mut self, source: &Encoded, slots: Range<usize>) {
+    pub fn extend_slots(&mut self, source: &Encoded, slots: Range<usize>) {
         let first = self.slots();
         let rows = source.rows_of(slots.clone());
         let gaps = &source.gaps[slots.start - rows.start..slots.end - rows.end];
@@ -193,7 +192,7 @@ impl Encoded {
     }
 
     /// Like [`Encoded::reorder`], for slots.
-    pub(crate) fn reorder_slots(&mut self, order: &[usize]) {
+    pub fn reorder_slots(&mut self, order: &[usize]) {
         let gaps = std::mem::take(&mut self.gaps);
         let mut rows = Vec::with_capacity(self.rows);
         for (new, old) in order.iter().enumerate() {
@@ -206,7 +205,7 @@ impl Encoded {
     }
 
     /// Removes the values that an encoder has added before it failed.
-    pub(crate) fn discard_unfinished(&mut self, schema: &Schema) {
+    pub fn discard_unfinished(&mut self, schema: &Schema) {
         for feature in &mut self.features {
             feature.offsets.truncate(self.rows + 1);
             feature.keys.truncate(feature.offsets[self.rows] as usize);
@@ -221,7 +220,7 @@ impl Encoded {
     }
 
     /// Returns the memory that the rows take, in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         let keys = |keys: &Keys| 4 * (self.rows + keys.weights.len()) + 8 * keys.keys.len();
         self.features.iter().map(keys).sum::<usize>()
             + 4 * (self.numbers.len() + self.labels.len() + self.weights.len())
@@ -230,7 +229,7 @@ impl Encoded {
     }
 
     /// Creates an empty batch with room for as many rows and keys as this one has.
-    pub(crate) fn empty_like(&self) -> Self {
+    pub fn empty_like(&self) -> Self {
         let keys = |like: &Keys| {
             let mut offsets = Vec::with_capacity(like.offsets.len());
             offsets.push(0);
@@ -269,7 +268,7 @@ impl Encoded {
     }
 
     /// Like [`Encoded::extend`], for the rows with these indices.
-    pub(crate) fn extend_selected(&mut self, source: &Encoded, rows: &[usize]) {
+    pub fn extend_selected(&mut self, source: &Encoded, rows: &[usize]) {
         for run in rows.chunk_by(|row, next| row + 1 == *next) {
             self.extend(source, run[0]..run[0] + run.len());
         }

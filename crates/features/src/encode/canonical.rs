@@ -52,7 +52,7 @@ pub(crate) fn may_change(bytes: &[u8]) -> bool {
 }
 
 /// Returns the number that a boolean, date, timestamp or time of day stands for.
-pub(crate) fn number(text: &[u8]) -> Option<f64> {
+pub fn number(text: &[u8]) -> Option<f64> {
     match text {
         b"true" | b"True" | b"TRUE" => Some(1.0),
         b"false" | b"False" | b"FALSE" => Some(0.0),
@@ -77,7 +77,7 @@ fn is_uuid(text: &[u8]) -> bool {
     text.len() == 36 && text.iter().enumerate().all(fits)
 }
 
-pub(crate) fn write_uuid(bytes: &[u8], out: &mut String) {
+pub fn write_uuid(bytes: &[u8], out: &mut String) {
     for (at, byte) in bytes.iter().enumerate() {
         if matches!(at, 4 | 6 | 8 | 10) {
             out.push('-');
@@ -153,10 +153,10 @@ pub(crate) fn lost_digits(value: impl std::fmt::Display, bits: u32, exact_bits: 
 
 /// An instant since 1970 in UTC, or a time of day.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Moment {
-    pub(crate) seconds: i64,
-    pub(crate) nanos: i64,
-    pub(crate) has_date: bool,
+pub struct Moment {
+    pub seconds: i64,
+    pub nanos: i64,
+    pub has_date: bool,
 }
 
 impl Moment {
@@ -205,7 +205,7 @@ impl Moment {
     }
 
     /// Writes `2026-01-31 08:30:00.25`. Midnight is only the date, as pandas writes it.
-    pub(crate) fn write(self, out: &mut String) -> Result<(), String> {
+    pub fn write(self, out: &mut String) -> Result<(), String> {
         let Some(at) = DateTime::from_timestamp(self.seconds, 0).filter(|_| self.is_valid()) else {
             let range = if self.has_date { "the years 1 to 9999" } else { "one day" };
             return Err(format!("the time is outside {range}; replace it with null"));

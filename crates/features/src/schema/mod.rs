@@ -27,7 +27,7 @@ use crate::{Error, Result, Salt};
 /// The version of the rules that turn values into keys and numbers (docs/reference/schema.md).
 pub const ENCODING: u32 = 2;
 /// Maximum `length` of a number that is a list.
-pub(crate) const LENGTH_MAX: u32 = 16_384;
+pub const LENGTH_MAX: u32 = 16_384;
 
 /// A validated schema, with defaults applied and column ranges expanded.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,7 +44,7 @@ pub struct Schema {
     /// The features for which a list or a map is an invalid value.
     pub(crate) single_valued: BTreeSet<String>,
     /// Whether a few malformed records of files are skipped.
-    pub(crate) skips_malformed: bool,
+    pub skips_malformed: bool,
 }
 
 /// A categorical feature that is looked up in an embedding table.
@@ -300,7 +300,7 @@ impl Schema {
     }
 
     /// Returns true if the feature at `index` is the [last key](KeySpec::last_of) of a list.
-    pub(crate) fn is_target(&self, index: usize) -> bool {
+    pub fn is_target(&self, index: usize) -> bool {
         self.target.is_some_and(|target| target.feature == index)
     }
 
@@ -339,7 +339,7 @@ impl Schema {
     }
 
     /// Returns the columns of the training data's labels, also after [`Schema::for_prediction`].
-    pub(crate) fn label_columns(&self) -> &[String] {
+    pub fn label_columns(&self) -> &[String] {
         &self.label_columns
     }
 

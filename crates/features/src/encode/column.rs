@@ -2,7 +2,7 @@
 
 mod convert;
 
-pub(crate) use convert::{VECTOR_FIELDS, is_vector};
+pub use convert::{VECTOR_FIELDS, is_vector};
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -16,18 +16,19 @@ use crate::encode::rules::Rules;
 use crate::{Keys, Salt};
 
 /// The extension names of 16-byte columns that hold little-endian integers.
-pub(crate) const INT128: &str = "downpour.int128";
-pub(crate) const UINT128: &str = "downpour.uint128";
+pub const INT128: &str = "downpour.int128";
+pub const UINT128: &str = "downpour.uint128";
 
 /// The advice for text that is not a number.
 pub(crate) const NOT_A_NUMBER_FIX: &str = "; correct it, or list it in `missing`";
 
 /// Describes an invalid value. The caller adds the file, row and column.
-pub(crate) type Fault = String;
+pub type Fault = String;
 /// An invalid value and the index of its row.
 pub(crate) type RowFault = (usize, Fault);
 
-pub(crate) struct Column<'a> {
+/// A borrowed Arrow array, whose values are read by the rules of a schema.
+pub struct Column<'a> {
     rows: usize,
     nulls: Option<&'a NullBuffer>,
     values: Values<'a>,
@@ -150,7 +151,7 @@ impl Vector<'_> {
 
 /// Scratch space for the text of one value.
 #[derive(Default)]
-pub(crate) struct Scratch {
+pub struct Scratch {
     pub(crate) digits: itoa::Buffer,
     pub(crate) text: String,
 }
@@ -158,13 +159,13 @@ pub(crate) struct Scratch {
 impl<'a> Column<'a> {
     /// For a list column, returns a function from row index to item range, and the items. A null
     /// list is empty.
-    pub(crate) fn list(&self) -> Option<(impl Fn(usize) -> Range<usize> + '_, &Column<'a>)> {
+    pub fn list(&self) -> Option<(impl Fn(usize) -> Range<usize> + '_, &Column<'a>)> {
         let Values::List { offsets, items } = &self.values else { return None };
         Some((|i| self.range(offsets, i), items))
     }
 
     /// Like [`Column::list`], but for the keys and values of a map column.
-    pub(crate) fn map(&self) -> Option<(impl Fn(usize) -> Range<usize> + '_, [&Column<'a>; 2])> {
+    pub fn map(&self) -> Option<(impl Fn(usize) -> Range<usize> + '_, [&Column<'a>; 2])> {
         let Values::Map { offsets, keys, values } = &self.values else { return None };
         Some((|i| self.range(offsets, i), [&**keys, &**values]))
     }
@@ -173,21 +174,21 @@ impl<'a> Column<'a> {
         if self.is_null(i) { 0..0 } else { offsets[i]..offsets[i + 1] }
     }
 
-    pub(crate) fn is_list(&self) -> bool {
+    pub fn is_list(&self) -> bool {
         matches!(self.values, Values::List { .. })
     }
 
-    pub(crate) fn is_vector(&self) -> bool {
+    pub fn is_vector(&self) -> bool {
         matches!(self.values, Values::Vector(_))
     }
 
     #[inline]
-    pub(crate) fn is_null(&self, i: usize) -> bool {
+    pub fn is_null(&self, i: usize) -> bool {
         matches!(self.values, Values::AllNull) || self.nulls.is_some_and(|nulls| nulls.is_null(i))
     }
 
     /// Returns the bytes to hash for row `i`, or `None` if the value is missing.
-    pub(crate) fn text<'b>(
+    pub fn text<'b>(
         &'b self,
         i: usize,
         scratch: &'b mut Scratch,
@@ -234,7 +235,7 @@ impl<'a> Column<'a> {
 
     /// Returns the key of row `i`: its hash with `salt`, or without one the integer itself.
     #[inline]
-    pub(crate) fn key(
+    pub fn key(
         &self,
         i: usize,
         salt: Option<&Salt>,
@@ -302,7 +303,7 @@ impl<'a> Column<'a> {
     }
 
     /// Returns row `i` as a finite number. NaN counts as missing, as in pandas.
-    pub(crate) fn number(&self, i: usize) -> Result<Option<f64>, Fault> {
+    pub fn number(&self, i: usize) -> Result<Option<f64>, Fault> {
         if self.is_null(i) {
             return Ok(None);
         }
@@ -342,7 +343,7 @@ impl<'a> Column<'a> {
 
     /// Like [`Column::number`], but for a comparison with a number in the schema. The 32-bit float
     /// 0.7 is slightly below the boundary 0.7, but must be in the same bucket as the text `0.7`.
-    pub(crate) fn comparable(&self, i: usize) -> Result<Option<f64>, Fault> {
+    pub fn comparable(&self, i: usize) -> Result<Option<f64>, Fault> {
         let x = match &self.values {
             Values::Float(_, width) => self.number(i)?.map(|x| width.shortest(x)),
             Values::Dictionary { keys, values } if !self.is_null(i) => {
@@ -385,7 +386,7 @@ impl<'a> Column<'a> {
     }
 
     /// Returns the length of the list or vector in row `i`, or `None` if it is null or neither.
-    pub(crate) fn length(&self, i: usize) -> Result<Option<usize>, Fault> {
+    pub fn length(&self, i: usize) -> Result<Option<usize>, Fault> {
         match &self.values {
             _ if self.is_null(i) => Ok(None),
             Values::List { offsets, .. } => Ok(Some(self.range(offsets, i).len())),
@@ -396,7 +397,7 @@ impl<'a> Column<'a> {
 
     /// Fills `out` with the list or vector in row `i`, which must be null or of the same length.
     /// Missing elements are NaN.
-    pub(crate) fn elements(&self, i: usize, out: &mut [f64]) -> Result<(), Fault> {
+    pub fn elements(&self, i: usize, out: &mut [f64]) -> Result<(), Fault> {
         let length = out.len();
         let expected = |found| format!("expected a list of {length} numbers, found {found}");
         let found = match &self.values {
@@ -429,7 +430,7 @@ impl<'a> Column<'a> {
 
     /// Replaces `out` with the indices and values of the vector in row `i`. Zeros are left out, so
     /// that the sparse and the dense form of a vector give the same result.
-    pub(crate) fn nonzero(&self, i: usize, out: &mut Vec<(usize, f64)>) -> Result<(), Fault> {
+    pub fn nonzero(&self, i: usize, out: &mut Vec<(usize, f64)>) -> Result<(), Fault> {
         out.clear();
         if let (Values::Vector(vector), false) = (&self.values, self.is_null(i)) {
             vector
@@ -555,7 +556,7 @@ fn not_an_integer(x: f64) -> Fault {
 }
 
 /// Quotes a value for an error message, truncating it if it is long.
-pub(crate) fn show(text: &[u8]) -> String {
+pub fn show(text: &[u8]) -> String {
     const SHOWN_MAX: usize = 40;
     let shown = String::from_utf8_lossy(&text[..text.len().min(SHOWN_MAX)]);
     if text.len() > SHOWN_MAX { format!("{shown:?}…") } else { format!("{shown:?}") }

@@ -7,7 +7,7 @@ use crate::{Chunk, Encoded, Encoder, Error, Result, Split};
 impl Encoder {
     /// Encodes `chunk` in consecutive parts. A part with an invalid value has only that row, and
     /// its error numbers the row as `chunk` does.
-    pub(crate) fn encode_parts(
+    pub fn encode_parts(
         &self,
         split: &Arc<Split>,
         chunk: Chunk,
@@ -35,7 +35,7 @@ impl Encoder {
 ///
 /// # Errors
 /// Returns `error` unless it concerns only this record.
-pub(crate) fn reason_to_skip(record: &Chunk, mut error: Error) -> Result<String> {
+pub fn reason_to_skip(record: &Chunk, mut error: Error) -> Result<String> {
     let Error::Value { column, reason, .. } = &mut error else { return Err(error) };
     let text = record.delimited_text(column);
     if text.into_iter().flatten().flatten().any(|text| text.contains(&b'\n')) {

@@ -21,7 +21,7 @@ const RECOVERY_PERIODS: u64 = 8;
 /// The most warnings about one input. A daily pattern would otherwise fill the log.
 const WARNINGS_MAX: usize = 3;
 
-/// A sample of consecutive training rows, which an [`InputWatcher`](crate::InputWatcher) draws.
+/// A sample of consecutive training rows, which `downpour_data::InputWatcher` draws.
 pub struct Period {
     /// Its missing numbers are NaN, as those of scored rows are.
     rows: Encoded,
@@ -30,7 +30,7 @@ pub struct Period {
 }
 
 impl Period {
-    pub(crate) fn new(mut rows: Encoded) -> Self {
+    pub fn new(mut rows: Encoded) -> Self {
         let numbers = rows.numbers.iter_mut().zip(&rows.missing_numbers);
         numbers.filter(|(_, is_missing)| **is_missing).for_each(|(number, _)| *number = f32::NAN);
         rows.weights.clear();
