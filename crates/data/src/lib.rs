@@ -59,7 +59,7 @@ pub use split_reader::SplitReader;
 pub use tasks::{EpochBatches, EpochOptions, TaskLayout, TaskReader, permutation, read_epoch};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};
 
-/// Maximum number of rows in a [`Chunk`] from the built-in readers.
+/// Maximum number of rows in a chunk from the built-in readers.
 const CHUNK_ROWS_MAX: usize = 1024;
 /// A text chunk ends once it reaches this many bytes, regardless of its row count.
 const CHUNK_BYTES_MAX: usize = 4 << 20;

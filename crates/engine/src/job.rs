@@ -282,7 +282,8 @@ impl Job {
     ///
     /// # Errors
     /// Fails if the job has no such table or does not say how its IDs are hashed, if the rows
-    /// exceed the table's budget or the servers' memory, and as [`VectorFiles::check`] does.
+    /// exceed the table's budget or the servers' memory, and as
+    /// [`VectorFiles::check`](crate::VectorFiles::check) does.
     pub fn import(
         &self,
         table: &str,

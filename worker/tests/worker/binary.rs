@@ -339,7 +339,8 @@ fn errors_name_the_flag_file_and_column() {
         (failed, format!("train {base} --model lr --schema @schema.toml --train @none.csv"), vec!["none.csv"]),
         (failed, format!("train {base} --model lr --schema @schema.toml --train @nan.csv"), vec!["nan.csv", "3", "click"]),
         (failed, "train --coordinators @cluster --job typo --model lr --schema @wrong.toml --train @train.csv".into(), vec!["usr", "user", "train.csv"]),
-        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --device cuda:x"), vec!["`device`", "cuda:x"]),
+        (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv \
+            --device cuda:x"), vec!["`device`", "cuda:x"]),
         (usage, format!("train {base} --model lr --schema @schema.toml --train @train.csv --set \
             train.log_every=often"), vec!["`train.log_every`"]),
         (usage, format!("train {base} --model deepfm --schema @schema.toml --train @train.csv \
@@ -355,7 +356,8 @@ fn errors_name_the_flag_file_and_column() {
         (usage, format!("{unreachable} --set sparse.lr_steps=5 dense.lr_steps=5"), vec!["`lr_steps`"]),
         (usage, format!("{unreachable} --set clip_norm=nan"), vec!["`clip_norm`"]),
         (usage, format!("{unreachable} --set model.init_std=-1"), vec!["table", "init.normal.std"]),
-        (usage, format!("{unreachable} --set dense.optimizer=rowwise-adagrad"), vec!["dense weights", "rowwise_adagrad"]),
+        (usage, format!("{unreachable} --set dense.optimizer=rowwise-adagrad"),
+            vec!["dense weights", "rowwise_adagrad"]),
     ] {
         let text = cluster.worker(&arguments);
         assert_eq!(text.status.code(), Some(status), "{arguments}");

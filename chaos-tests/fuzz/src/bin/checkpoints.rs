@@ -131,7 +131,9 @@ fn seeds() -> Vec<Vec<u8>> {
     manifest["variables"] = serde_json::json!([job::variables(1)[0]]);
     manifest["properties"] = serde_json::json!({ "best-validation": "d-1" });
     manifest["chain"] = serde_json::json!(["20261226T044239-281-f7afce68"]);
-    manifest["task_queue"]["holders"] = serde_json::json!([{ "session": 1, "sequence": 1, "started": [{ "first": 20, "last": 20 }] }]);
+    manifest["task_queue"]["holders"] = serde_json::json!([
+        { "session": 1, "sequence": 1, "started": [{ "first": 20, "last": 20 }] }
+    ]);
     manifest["task_queue"]["validation"] = serde_json::json!({
         "phase": 1, "awaited": [1], "validator": 1, "best": { "checkpoint": "a" }
     });

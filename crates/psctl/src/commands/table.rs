@@ -28,7 +28,10 @@ Examples:
   psctl table import ctr item --from items.csv --id-column sku --columns v0..v15
   psctl table import ctr word --from words.safetensors --ids vocabulary.txt
 
-IDs are hashed as in training, with the job's stored schema. Each vector must have the `dim` of the schema. With deepfm, a row's linear weight is kept. The optimizer state of the imported rows is reset, and other rows do not change. All files are checked first, so invalid input imports nothing.
+IDs are hashed as in training, with the job's stored schema. Each vector must have the `dim` of \
+the schema. With deepfm, a row's linear weight is kept. The optimizer state of the imported rows \
+is reset, and other rows do not change. All files are checked first, so invalid input imports \
+nothing.
 
 To import before any training, create the job with `downpour-worker init`.
 

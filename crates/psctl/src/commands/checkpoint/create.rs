@@ -29,9 +29,13 @@ Examples:
 
 Servers write the shard files and a coordinator writes the manifest, so a directory must be shared by all of them.
 
-A checkpoint in the same location as the job's scheduled checkpoints counts toward their retention limit and is eventually deleted. Use --to with another location to keep it.
+A checkpoint in the same location as the job's scheduled checkpoints counts toward their retention \
+limit and is eventually deleted. Use --to with another location to keep it.
 
-With --barrier, workers finish their started tasks (or their current step, if they read their own data) and wait until every shard is stored. The checkpoint then contains no partial push, and a restore repeats only the work of workers that had stopped or died. If a worker does not reach the barrier in time, the checkpoint is aborted and the error names that worker.")]
+With --barrier, workers finish their started tasks (or their current step, if they read their own \
+data) and wait until every shard is stored. The checkpoint then contains no partial push, and a \
+restore repeats only the work of workers that had stopped or died. If a worker does not reach the \
+barrier in time, the checkpoint is aborted and the error names that worker.")]
 pub(crate) struct Args {
     /// Job name
     job: String,

@@ -19,7 +19,9 @@ Examples:
   psctl checkpoint schedule ctr --off
   psctl checkpoint schedule ctr --by-workers
 
-With both --every and --every-steps, a checkpoint starts when either interval has elapsed. A schedule set here overrides the workers' `checkpoints` and `checkpoint_every` until you pass --by-workers.")]
+With both --every and --every-steps, a checkpoint starts when either interval has elapsed. A \
+schedule set here overrides the workers' `checkpoints` and `checkpoint_every` until you pass \
+--by-workers.")]
 pub(crate) struct Args {
     /// Job name
     job: String,
