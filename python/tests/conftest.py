@@ -1,8 +1,12 @@
 """Fixtures for tests against a real cluster."""
 
+import functools
+import gc
 import itertools
 import os
+import sys
 import uuid
+from collections import Counter
 from collections.abc import Iterator
 
 import mlflow_server
@@ -13,6 +17,49 @@ import torch
 import downpour
 
 _numbers = itertools.count()
+
+#: The files that take long for the number of their tests.
+_SLOW_FILES = {
+    "test_devices.py",
+    "test_examples.py",
+    "test_export.py",
+    "test_export_isolation.py",
+    "test_export_models.py",
+    "test_guides.py",
+    "test_launchers.py",
+    "test_models.py",
+    "test_monitoring.py",
+    "test_online.py",
+    "test_readme.py",
+    "test_recommend.py",
+    "test_run.py",
+    "test_serve.py",
+    "test_signature.py",
+    "test_streams.py",
+}
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Starts long files first in a parallel run, so that its processes end at the same time."""
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        sizes = Counter(item.path for item in items)
+        items.sort(key=lambda item: (item.path.name not in _SLOW_FILES, -sizes[item.path]))
+
+
+def pytest_collection_finish() -> None:
+    # Otherwise each full garbage collection walks the objects of the imported libraries.
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _reuse_onnx_registry() -> None:
+    """Keeps PyTorch's table of ONNX operators, which it would parse again for every export."""
+    # An import would slow down the runs that export nothing.
+    module = sys.modules.get("torch.onnx._internal.exporter._registration")
+    if module is not None and not hasattr(module.ONNXRegistry.from_torchlib, "cache_info"):
+        build = functools.cache(module.ONNXRegistry.from_torchlib)
+        module.ONNXRegistry.from_torchlib = staticmethod(build)
 
 
 @pytest.fixture(scope="session", autouse=True)

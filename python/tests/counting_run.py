@@ -4,7 +4,7 @@ All workers must share the directory, which gets the checkpoints and these files
 
 - Worker N appends a line to `steps-N` for each acknowledged step. Every worker that starts checks
   that the job has all of those steps.
-- A step takes 0.3 s until the test creates `hurry`. There are 1,000 steps.
+- A step takes 0.75 s until the test creates `hurry`. There are 400 steps.
 - Worker N creates `done-N` once it has checked that each row was applied exactly once.
 - Worker N creates `warned-N` on SIGUSR1.
 """
@@ -38,14 +38,14 @@ def main(directory):
         earlier = acknowledged(directory)
         assert (job.table("row").read(ROWS)[earlier] == 1).all(), "an acknowledged step is lost"
         with (directory / f"steps-{worker}").open("a", buffering=1) as log:
-            for batch in job.loader({"row": ROWS}, SCHEMA, 20, progress=False):
+            for batch in job.loader({"row": ROWS}, SCHEMA, 50, progress=False):
                 optimizer.zero_grad()
                 (-table(batch["row"]).sum()).backward()
                 optimizer.step()
                 if not (directory / "hurry").exists():
                     job.refresh()
                     log.write(" ".join(map(str, batch["row"].tolist())) + "\n")
-                    time.sleep(0.3)
+                    time.sleep(0.75)
         assert (job.table("row").read(ROWS) == 1).all(), "a row was not applied exactly once"
     (directory / f"done-{worker}").touch()
 
