@@ -5,7 +5,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::{env, fs, thread};
 
 use crate::cli::Output;
@@ -60,8 +60,15 @@ pub(crate) const STREAM_PACKAGES: &str =
     "confluent-kafka==2.16.2 fastavro matplotlib onnx onnxscript pandas psutil pytest";
 
 const DEFAULT_TIER: [&str; 2] = ["-m", "not full"];
-/// One pytest process keeps less than a core busy. The tests of a file share its fixtures.
-const IN_PARALLEL: [&str; 2] = ["--numprocesses=2", "--dist=loadfile"];
+/// One pytest process keeps little more than half a core busy. The tests of a file share its
+/// fixtures, and conftest.py orders the files.
+const IN_PARALLEL: [&str; 4] =
+    ["--numprocesses=4", "--dist=loadfile", "--no-loadscope-reorder", "--durations=20"];
+
+/// Compiles the largest libraries of the tests to bytecode, and fills mypy's cache.
+const WARM_UP: &str = "\
+import mypy.api, onnxscript.function_libs.torch_lib.ops, pandas, sklearn.metrics, torch._dynamo
+mypy.api.run([])";
 
 /// The `psctl` arguments that train a small model with the Rust worker, up to the device's name.
 const RUST_ON_DEVICE: &str = "local --coordinators 1 --servers 1 --workers 1 -o json -- \
@@ -302,9 +309,22 @@ pub(crate) fn check_device(root: &Path, device: &str) -> Result<()> {
     Ok(())
 }
 
+/// A process that fills the caches of the `python` step on idle cores, until it is dropped.
+pub(crate) struct WarmUp(Child);
+
+impl Drop for WarmUp {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
 /// Downloads the packages of the default tier's `python` step ahead of time.
-pub(crate) fn prepare(root: &Path) -> Result<()> {
-    Environment::for_tests(root, "default").map(drop)
+pub(crate) fn prepare(root: &Path) -> Result<WarmUp> {
+    let mut nice = Environment::for_tests(root, "default")?.command("nice");
+    nice.args(["-n", "19", "python", "-c", WARM_UP]);
+    nice.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    nice.spawn().map(WarmUp).map_err(|error| format!("cannot start Python: {error}"))
 }
 
 /// Runs `cargo xtask pytest`.
@@ -329,12 +349,13 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         Environment::for_tests(root, if tier == Tier::Full { "full" } else { "default" })?;
     environment.run("ruff", &["check"])?;
     environment.run("ruff", &["format", "--check"])?;
+    let in_parallel = [DEFAULT_TIER.as_slice(), &IN_PARALLEL].concat();
     thread::scope(|scope| {
         let mypy =
             scope.spawn(|| process::output(environment.command("mypy").stdin(Stdio::null())));
         let tests = match tier {
             Tier::Full => environment.run("pytest", &["-m", "not trainers"]),
-            Tier::Default => environment.run("pytest", &[DEFAULT_TIER, IN_PARALLEL].concat()),
+            Tier::Default => environment.run("pytest", &in_parallel),
         };
         let mypy = mypy.join().expect("running mypy panicked")?;
         let [report, errors] =
@@ -348,7 +369,7 @@ pub(crate) fn check(root: &Path, tier: Tier) -> Result<()> {
         return Ok(());
     }
     Environment::for_tests(root, "trainers")?.run("pytest", &["-m", "trainers"])?;
-    Environment::for_tests(root, "oldest")?.run("pytest", &[DEFAULT_TIER, IN_PARALLEL].concat())?;
+    Environment::for_tests(root, "oldest")?.run("pytest", &in_parallel)?;
     Environment::for_tests(root, "newest")?.run("pytest", &DEFAULT_TIER)
 }
 

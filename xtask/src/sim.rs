@@ -97,6 +97,10 @@ impl BackgroundBuild {
         Ok(Self(child))
     }
 
+    pub(crate) fn is_finished(&mut self) -> bool {
+        !matches!(self.0.try_wait(), Ok(None))
+    }
+
     /// Waits for the build, and starts the simulations.
     pub(crate) fn simulate(mut self, root: &Path) -> Result<Background> {
         // If the build has failed, the next one shows why.

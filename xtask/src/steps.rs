@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{env, thread};
 
 use crate::changed::Affected;
 use crate::wheels::{self, Keep, Package, Wheel};
@@ -36,6 +36,8 @@ struct Run<'a> {
     packages: Option<BTreeSet<String>>,
     /// The simulations, if the step `test` has started them.
     simulations: Option<sim::Background>,
+    /// Runs from the step `build` until the step `python`.
+    warm_up: Option<sdk::WarmUp>,
 }
 
 impl Run<'_> {
@@ -92,7 +94,10 @@ pub(crate) static STEPS: [Step; 12] = [
         name: "python",
         tier: Tier::Default,
         description: "ruff, mypy and pytest (--full adds the slow tests and other PyTorch versions)",
-        run: |run| sdk::check(run.root, run.tier),
+        run: |run| {
+            run.warm_up = None;
+            sdk::check(run.root, run.tier)
+        },
     },
     Step {
         name: "sim",
@@ -159,7 +164,7 @@ pub(crate) fn run(
         steps.retain(|step| affected.steps.contains(step.name));
     }
     let packages = affected.map(|affected| affected.packages);
-    let mut run = Run { root, tier, steps: &steps, packages, simulations: None };
+    let mut run = Run { root, tier, steps: &steps, packages, simulations: None, warm_up: None };
     // Report an unsupported Python version now rather than after the build.
     if ["test", "python", "k8s"].iter().any(|name| run.includes(name)) {
         python::check()?;
@@ -215,7 +220,7 @@ fn lint(run: &mut Run) -> Result<()> {
     thread::scope(|scope| {
         // The download mostly waits for the network. The step `python` repeats any failure.
         if run.tier == Tier::Default && run.includes("python") {
-            scope.spawn(|| sdk::prepare(root));
+            scope.spawn(|| run.warm_up = sdk::prepare(root).ok());
         }
         process::deny_warnings(&mut build(root, &["--all-targets"])?)
     })
@@ -247,10 +252,28 @@ fn test(run: &mut Run) -> Result<()> {
     if run.tier == Tier::Full {
         return process::run(nextest.arg("--run-ignored=all"));
     }
-    let simulator = run.includes("sim").then(|| sim::BackgroundBuild::start(root)).transpose()?;
-    process::run(&mut nextest)?;
+    // The average test waits for timers and other processes for over a third of its time.
+    let threads = thread::available_parallelism().map_or(1, usize::from) + 1;
+    if env::var_os("NEXTEST_TEST_THREADS").is_none() {
+        nextest.arg(format!("--test-threads={threads}"));
+    }
+    let mut simulator =
+        run.includes("sim").then(|| sim::BackgroundBuild::start(root)).transpose()?;
+    thread::scope(|scope| {
+        let tests = scope.spawn(|| process::run(&mut nextest));
+        // The Rust tests leave the cores idle more often than the Python tests do.
+        while !tests.is_finished() {
+            if let Some(build) = simulator.take_if(sim::BackgroundBuild::is_finished) {
+                run.simulations = Some(build.simulate(root)?);
+            }
+            thread::sleep(Duration::from_millis(100));
+        }
+        tests.join().expect("running nextest panicked")
+    })?;
     eprintln!("The tests that nextest counts as skipped run with `cargo xtask test --full`");
-    run.simulations = simulator.map(|build| build.simulate(root)).transpose()?;
+    if let Some(build) = simulator {
+        run.simulations = Some(build.simulate(root)?);
+    }
     Ok(())
 }
 
