@@ -122,7 +122,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // copying.
     let mut builder = tonic_prost_build::configure().bytes(".");
     // These messages are handwritten so that their values can be sent without copying.
-    for name in ["DenseBlocks", "PulledDense"] {
+    for name in ["DenseBlocks", "PulledDense", "RowGradients"] {
         builder = builder.extern_path(
             format!(".downpour.v1.{name}"),
             format!("crate::frame::scattered::{name}"),

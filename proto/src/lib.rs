@@ -5,7 +5,7 @@
 //!
 //! Input is validated in two places and trusted afterward. [`convert`] and [`convert::clock`] turn
 //! control plane messages into `downpour_core` types. [`convert::validate`] checks bulk data plane
-//! requests, whose [`tensor`]s are then read in place.
+//! requests, whose [`pack`]s and [`tensor`]s are then read in place.
 //!
 //! [`transport`] has the gRPC settings shared by both ends ([`transport::grpc`]), the metadata of
 //! coordinator calls ([`transport::group`]), and the sockets and threads that the simulation
@@ -18,16 +18,17 @@
 pub mod access;
 pub mod convert;
 pub mod frame;
+pub mod pack;
 pub mod status;
 pub mod tensor;
 pub mod transport;
 
 use thiserror::Error;
 
-/// Code generated from `downpour/v1/*.proto`, plus the handwritten `DenseBlocks` and `PulledDense`.
+/// Code generated from `downpour/v1/*.proto`, plus the handwritten messages with large values.
 #[allow(clippy::all, missing_docs, unreachable_pub)]
 pub mod v1 {
-    pub use crate::frame::scattered::{DenseBlocks, PulledDense};
+    pub use crate::frame::scattered::{DenseBlocks, PulledDense, RowGradients};
 
     tonic::include_proto!("downpour.v1");
 }

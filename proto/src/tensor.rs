@@ -61,6 +61,16 @@ impl<'a> Keys<'a> {
         self.0.chunks(count * KEY_BYTES).map(Keys)
     }
 
+    /// Returns the keys at the positions in `range`.
+    ///
+    /// # Panics
+    /// Panics if `range` is out of bounds.
+    #[inline]
+    #[must_use]
+    pub fn slice(self, range: Range<usize>) -> Keys<'a> {
+        Keys(&self.0[range.start * KEY_BYTES..range.end * KEY_BYTES])
+    }
+
     /// Returns the key at `index`, or `None` if it is out of bounds.
     #[inline]
     #[must_use]

@@ -478,7 +478,7 @@ impl Shard {
         headroom: u64,
     ) -> PushOutcome {
         let PushContext { epoch, view_version, .. } = context;
-        self.state.prefetch(push.updates.iter().map(|update| update.variable));
+        self.state.prefetch(push.variables());
         if let Err(not_served) = self.serving(epoch, contact) {
             return PushOutcome::NotServed(not_served);
         }

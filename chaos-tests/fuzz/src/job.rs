@@ -2,14 +2,17 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{Incarnation, Lsn, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId};
+use downpour_core::id::{
+    Incarnation, Lsn, NodeId, PrimaryEpoch, ServerRef, SessionId, ShardId, VariableId,
+};
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{LrDecay, OptimizerKind, OptimizerSpec, Schedule};
 use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, Variable, VariableSpec};
 use downpour_proto::convert::validate;
+use downpour_proto::pack::put_table;
 use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::v1::update::Body;
@@ -28,14 +31,15 @@ pub fn server(node: u32) -> ServerRef {
     ServerRef { node: NodeId(node), incarnation: Incarnation(100 + u64::from(node)) }
 }
 
-/// Returns the two tables and the dense variable of a model. The models use all optimizers.
+/// Returns the variables of a model: two tables, a dense variable, and a table that can share a
+/// pack with the second one. The models use all optimizers.
 pub fn variables(model: usize) -> Vec<v1::Variable> {
     use OptimizerKind::*;
     let kinds = [
-        [Sgd, Adagrad, Adam],
-        [Adam, RowwiseAdagrad, Momentum],
-        [Ftrl, RmsProp, AdamW],
-        [Momentum, AdamW, Adagrad],
+        [Sgd, Adagrad, Adam, Adam],
+        [Adam, RowwiseAdagrad, Momentum, Sgd],
+        [Ftrl, RmsProp, AdamW, Ftrl],
+        [Momentum, AdamW, Adagrad, Adagrad],
     ];
     let mut optimizers = kinds[model].map(|kind| OptimizerSpec::new(kind.rule(0.1)));
     let decays = [
@@ -48,8 +52,9 @@ pub fn variables(model: usize) -> Vec<v1::Variable> {
     let uniform = TableSpec::new(2, Init::Uniform { low: -1.0, high: 1.0 }, "b");
     let shapes = [
         Shape::Table(normal),
-        Shape::Table(uniform),
+        Shape::Table(uniform.clone()),
         Shape::Dense(DenseSpec { shape: vec![2, 3], block_floats: 4, striped: false }),
+        Shape::Table(uniform),
     ];
     let variable = |(id, (optimizer, shape))| {
         let spec = Some((&VariableSpec { name: format!("v{id}"), optimizer, shape }).into());
@@ -107,7 +112,7 @@ pub fn gradient(variable: &Variable, keys: &Bytes) -> v1::Update {
             summaries = raw_values(if compressed { 4 * rows } else { 0 });
             let encoding = Encoding::RowGradients.when(compressed);
             let gradients = raw_values(rows * encoding.row_bytes(table.dim as usize));
-            Body::Rows(v1::RowGradients { keys: keys.clone(), gradients })
+            Body::Rows(v1::RowGradients { keys: keys.clone(), gradients: gradients.into() })
         }
         Shape::Dense(dense) => {
             let encoding = Encoding::DenseGradients.when(compressed);
@@ -125,6 +130,27 @@ pub fn gradient(variable: &Variable, keys: &Bytes) -> v1::Update {
     }
 }
 
+/// Returns the `more_tables` field of a pack of variables 2 and 4, which both have `keys`.
+pub fn more_tables(keys: &Bytes) -> Bytes {
+    let mut more_tables = BytesMut::new();
+    put_table(&mut more_tables, VariableId(4), keys.len() / 8);
+    more_tables.freeze()
+}
+
+/// Returns a gradient for each variable of a model. Those of variables 2 and 4 are one pack.
+pub fn gradients(model: usize, keys: &Bytes) -> Vec<v1::Update> {
+    let variables = variables(model).into_iter().take(3).flat_map(Variable::try_from);
+    let mut updates = Vec::from_iter(variables.map(|variable| gradient(&variable, keys)));
+    let pack = &mut updates[1];
+    pack.more_tables = more_tables(keys);
+    pack.summaries = pack.summaries.repeat(2).into();
+    if let Some(Body::Rows(rows)) = &mut pack.body {
+        rows.keys = keys.repeat(2).into();
+        rows.gradients = raw_values(2 * rows.gradients.len()).into();
+    }
+    updates
+}
+
 /// Returns a push to job 1 on server 1, in epoch 1.
 pub fn push(session: u64, sequence: u64, updates: Vec<v1::Update>) -> v1::PushRequest {
     let read = Some(v1::Read { lsn: Lsn::new(PrimaryEpoch(1), 1).0, clock: 1 });
@@ -135,7 +161,6 @@ pub fn push(session: u64, sequence: u64, updates: Vec<v1::Update>) -> v1::PushRe
 
 /// Returns pushes of session 1 that initialize, train and overwrite a model.
 pub fn training(model: usize) -> Vec<v1::PushRequest> {
-    let variables = Vec::from_iter(variables(model).into_iter().flat_map(Variable::try_from));
     let update = |variable, body| v1::Update { variable, body: Some(body), ..Default::default() };
     let values = v1::DenseBlocks { blocks: vec![0, 1], values: raw_values(24).into() };
     let assignment = |key, bytes| {
@@ -145,7 +170,7 @@ pub fn training(model: usize) -> Vec<v1::PushRequest> {
     };
     let updates = [
         vec![update(3, Body::Values(values))],
-        variables.iter().map(|variable| gradient(variable, &raw_keys([3, 9]))).collect(),
+        gradients(model, &raw_keys([3, 9])),
         vec![update(1, assignment(4, 4)), update(3, assignment(1, 8))],
     ];
     let mut pushes =

@@ -6,6 +6,7 @@ pub(crate) mod context;
 pub(crate) mod encode;
 pub(crate) mod floats;
 pub(crate) mod outbox;
+mod pack;
 pub(crate) mod pusher;
 
 use std::collections::BTreeMap;

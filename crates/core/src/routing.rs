@@ -76,7 +76,7 @@ pub fn all_on(shard: ShardId, keys: &[u8], salt: u64, shards: u32) -> bool {
         return keys.is_empty();
     }
     // With many tables, most updates have a few keys, which cost less than the two divisions.
-    if tensor_bytes::keys(keys).len() <= 8 {
+    if tensor_bytes::keys(keys).len() <= 32 {
         return tensor_bytes::keys(keys).all(|key| shard_of(key, salt, shards) == shard);
     }
     let begin = |shard: u32| (u128::from(shard) << 64).div_ceil(shards.into());

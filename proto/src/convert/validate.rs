@@ -4,11 +4,13 @@
 //! tensors contain no partial elements. The shard checks whether an update matches its variable,
 //! because that outcome is logged.
 
+use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::PushRate;
 use downpour_core::model::spec::InvalidSpec;
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::protocol::clocks::CLOCK_MAX;
 
+use crate::pack::Pack;
 use crate::tensor::{KEY_BYTES, Keys};
 use crate::{Invalid, v1};
 
@@ -42,26 +44,28 @@ pub fn push_request(request: &v1::PushRequest) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// Returns an error naming the first invalid field.
-pub fn updates(updates: &[v1::Update]) -> Result<(), Invalid> {
-    at_most("updates", updates.len(), UPDATES_MAX)?;
-    increasing("updates.variable", updates.iter().map(|update| update.variable))?;
-    updates.iter().try_for_each(update)
+pub fn updates<'a>(updates: impl IntoIterator<Item = &'a v1::Update>) -> Result<(), Invalid> {
+    let mut variables = Vec::new();
+    for one in updates {
+        add_variables("updates", one.pack(), &mut variables)?;
+        update(one)?;
+    }
+    distinct("updates.variable", variables)
 }
 
-/// Validates the concatenated updates of several pushes, in which a variable may repeat.
+/// Validates the concatenated updates of several pushes. Each has one variable, which may repeat.
 ///
 /// # Errors
 /// Returns an error naming the first invalid field.
 pub fn updates_in_order(updates: &[v1::Update]) -> Result<(), Invalid> {
     at_most("updates", updates.len(), UPDATES_MAX)?;
+    if updates.iter().any(|update| !update.more_tables.is_empty()) {
+        return Err(Invalid::new("more_tables", "must be empty in a snapshot"));
+    }
     updates.iter().try_for_each(update)
 }
 
-/// Validates one update.
-///
-/// # Errors
-/// Returns an error naming the first invalid field.
-pub fn update(update: &v1::Update) -> Result<(), Invalid> {
+fn update(update: &v1::Update) -> Result<(), Invalid> {
     required("updates.variable", update.variable)?;
     PushRate::from(update).validate().map_err(InvalidSpec::from)?;
     let rows = match &update.body {
@@ -71,9 +75,12 @@ pub fn update(update: &v1::Update) -> Result<(), Invalid> {
     if !update.summaries.is_empty() && update.summaries.len() != rows * FLOAT_BYTES {
         return Err(Invalid::new("updates.summaries", "must have one float per row"));
     }
+    if !update.more_tables.is_empty() && update.row_gradients().is_none() {
+        return Err(Invalid::new("more_tables", "applies only to row gradients"));
+    }
     let value_bytes = if update.compressed { 1 } else { FLOAT_BYTES };
     match &update.body {
-        Some(v1::update::Body::Rows(rows)) => row_gradients(rows, value_bytes),
+        Some(v1::update::Body::Rows(rows)) => row_gradients(update.pack(), rows, value_bytes),
         Some(v1::update::Body::Gradients(dense)) => blocks("updates.gradients", dense, value_bytes),
         Some(_) if update.compressed => {
             Err(Invalid::new("updates.compressed", "applies only to gradients outside a round"))
@@ -91,7 +98,9 @@ pub fn update(update: &v1::Update) -> Result<(), Invalid> {
                 return Err(Invalid::new("updates.contribution.round", "is out of range"));
             }
             match &contribution.body {
-                Some(v1::contribution::Body::Rows(rows)) => row_gradients(rows, value_bytes),
+                Some(v1::contribution::Body::Rows(rows)) => {
+                    row_gradients(update.pack(), rows, value_bytes)
+                }
                 Some(v1::contribution::Body::Gradients(dense)) => {
                     blocks("updates.gradients", dense, value_bytes)
                 }
@@ -115,9 +124,42 @@ impl v1::Update {
     }
 }
 
-fn row_gradients(rows: &v1::RowGradients, value_bytes: usize) -> Result<(), Invalid> {
-    let keys = Keys::new("updates.rows.keys", &rows.keys)?;
-    elements("updates.rows.gradients", rows.gradients.len(), value_bytes, keys.len())
+fn row_gradients(
+    pack: Pack<'_>,
+    rows: &v1::RowGradients,
+    value_bytes: usize,
+) -> Result<(), Invalid> {
+    let keys = pack.validate("updates.rows.keys")?;
+    let bytes = rows.gradients.len();
+    // A shard must be able to take a table out of a pack without knowing the table.
+    if pack.variable_count() > 1 && !bytes.is_multiple_of(keys) {
+        return Err(Invalid::new("updates.rows.gradients", "must have rows of one size"));
+    }
+    elements("updates.rows.gradients", bytes, value_bytes, keys)
+}
+
+/// Appends the variables of a pack to those of its part.
+fn add_variables(
+    field: &'static str,
+    pack: Pack<'_>,
+    variables: &mut Vec<VariableId>,
+) -> Result<(), Invalid> {
+    at_most(field, variables.len() + pack.variable_count(), UPDATES_MAX)?;
+    variables.extend(pack.starts().map(|(variable, _)| variable));
+    Ok(())
+}
+
+/// Checks that the variables of a part are set, and that none appears twice.
+fn distinct(field: &'static str, mut variables: Vec<VariableId>) -> Result<(), Invalid> {
+    // Only the stable sort exploits that clients send each pack in order.
+    variables.sort();
+    if let Some(lowest) = variables.first() {
+        required(field, lowest.0)?;
+    }
+    match variables.windows(2).find(|pair| pair[0] == pair[1]) {
+        Some(pair) => Err(Invalid::new(field, format!("variable {} appears twice", pair[0]))),
+        None => Ok(()),
+    }
 }
 
 /// Validates a [`v1::PullRequest`].
@@ -130,14 +172,14 @@ pub fn pull_request(request: &v1::PullRequest) -> Result<(), Invalid> {
     increasing("parts.shard", request.parts.iter().map(|part| part.shard))?;
     for part in &request.parts {
         required("parts.epoch", part.epoch)?;
-        at_most("parts.rows", part.rows.len(), UPDATES_MAX)?;
         at_most("parts.dense", part.dense.len(), UPDATES_MAX)?;
-        increasing("parts.rows.variable", part.rows.iter().map(|rows| rows.variable))?;
         increasing("parts.dense.variable", part.dense.iter().map(|dense| dense.variable))?;
+        let mut tables = Vec::new();
         for rows in &part.rows {
-            required("parts.rows.variable", rows.variable)?;
-            Keys::new("parts.rows.keys", &rows.keys)?;
+            add_variables("parts.rows", rows.pack(), &mut tables)?;
+            rows.pack().validate("parts.rows.keys")?;
         }
+        distinct("parts.rows.variable", tables)?;
         for dense in &part.dense {
             required("parts.dense.variable", dense.variable)?;
             if dense.end_block != 0 && dense.end_block <= dense.first_block {
@@ -217,6 +259,8 @@ fn increasing(field: &'static str, mut numbers: impl Iterator<Item = u32>) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pack::put_table;
+    use bytes::{Bytes, BytesMut};
     use proptest::prelude::*;
     use prost::Message;
 
@@ -298,6 +342,55 @@ mod tests {
         assert_eq!(rejected(contribution(1, 9)), "updates.rows.keys");
         let empty = v1::Contribution { round: 1, body: None };
         assert_eq!(rejected(empty), "updates.contribution.body");
+    }
+
+    /// Returns a `more_tables` field in which each table starts at key 1.
+    fn more_tables(tables: impl IntoIterator<Item = u32>) -> Bytes {
+        let mut out = BytesMut::new();
+        tables.into_iter().for_each(|table| put_table(&mut out, VariableId(table), 1));
+        out.freeze()
+    }
+
+    #[test]
+    fn table_appears_only_once_in_the_packs_of_a_part() {
+        // The part has a pack of table 1 and `tables`, and another one of table 3.
+        let rejected = |tables: Bytes| {
+            let mut push = push();
+            let keys = rows(&mut push).keys.clone();
+            let updates = &mut push.parts[0].updates;
+            updates.push(v1::Update { variable: 3, ..updates[0].clone() });
+            updates[0].more_tables = tables.clone();
+            let other = v1::PullRows { variable: 3, keys, ..Default::default() };
+            let first = v1::PullRows { variable: 1, more_tables: tables, ..other.clone() };
+            let part = v1::PullPart { epoch: 1, rows: vec![first, other], ..Default::default() };
+            let pull =
+                v1::PullRequest { job: 1, incarnation: 1, parts: vec![part], ..Default::default() };
+            [push_request(&push), pull_request(&pull)]
+                .map(|result| result.err().map(|invalid| invalid.field))
+        };
+        assert_eq!(rejected(more_tables([2, 4])), [None, None]);
+        for tables in [[2, 1], [2, 2], [2, 3], [2, 0]] {
+            let fields = [Some("updates.variable"), Some("parts.rows.variable")];
+            assert_eq!(rejected(more_tables(tables)), fields, "{tables:?}");
+        }
+        let too_many = more_tables((4..).take(UPDATES_MAX - 1));
+        assert_eq!(rejected(too_many), [Some("updates"), Some("parts.rows")]);
+    }
+
+    #[test]
+    fn pack_has_only_row_gradients_of_one_size() {
+        let mut pack = push().parts.remove(0).updates.remove(0);
+        pack.more_tables = more_tables([2]);
+        let rejected = |body| {
+            let update = v1::Update { body: Some(body), compressed: true, ..pack.clone() };
+            updates([&update]).unwrap_err().field
+        };
+        let keys = pack.row_gradients().unwrap().keys.clone();
+        let uneven = v1::RowGradients { keys, gradients: vec![0; 7].into() };
+        assert_eq!(rejected(v1::update::Body::Rows(uneven)), "updates.rows.gradients");
+        assert_eq!(rejected(v1::update::Body::Gradients(Default::default())), "more_tables");
+        assert_eq!(updates([&pack]), Ok(()));
+        assert_eq!(updates_in_order(&[pack]).unwrap_err().field, "more_tables");
     }
 
     #[test]

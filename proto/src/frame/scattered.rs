@@ -1,5 +1,4 @@
-//! Dense block messages whose values span several buffers, so that senders need not concatenate
-//! them.
+//! Messages whose values span several buffers, so that senders need not concatenate them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{self, DecodeContext, WireType, encode_key, encode_varint, key_len};
@@ -28,6 +27,15 @@ impl Scattered {
     /// Returns the pieces, in order.
     pub fn pieces(&self) -> impl Iterator<Item = &Bytes> {
         std::iter::once(&self.first).chain(&self.rest)
+    }
+
+    /// Appends a piece, unless it is empty.
+    pub fn push(&mut self, piece: Bytes) {
+        if self.first.is_empty() && self.rest.is_empty() {
+            self.first = piece;
+        } else if !piece.is_empty() {
+            self.rest.push(piece);
+        }
     }
 
     /// Returns the bytes as one buffer. Copies only if there are several pieces.
@@ -73,6 +81,12 @@ impl From<Bytes> for Scattered {
     }
 }
 
+impl From<Vec<u8>> for Scattered {
+    fn from(bytes: Vec<u8>) -> Self {
+        Bytes::from(bytes).into()
+    }
+}
+
 impl FromIterator<Bytes> for Scattered {
     fn from_iter<T: IntoIterator<Item = Bytes>>(pieces: T) -> Self {
         let mut pieces = pieces.into_iter();
@@ -100,10 +114,55 @@ pub struct PulledDense {
     pub uninitialized: u32,
 }
 
+/// The `RowGradients` message of `shard.proto`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RowGradients {
+    /// The u64 keys, table by table. Those of one table are strictly increasing.
+    pub keys: Bytes,
+    /// One row for each key.
+    pub gradients: Scattered,
+}
+
 /// Protobuf field numbers.
+pub(crate) const KEYS: u32 = 1;
 pub(crate) const BLOCKS: u32 = 1;
 pub(crate) const VALUES: u32 = 2;
 pub(crate) const UNINITIALIZED: u32 = 3;
+
+impl Message for RowGradients {
+    fn encode_raw(&self, out: &mut impl BufMut) {
+        if !self.keys.is_empty() {
+            encoding::bytes::encode(KEYS, &self.keys, out);
+        }
+        self.gradients.encode(out);
+    }
+
+    fn merge_field(
+        &mut self,
+        field: u32,
+        wire_type: WireType,
+        from: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        match field {
+            KEYS => encoding::bytes::merge(wire_type, &mut self.keys, from, context),
+            VALUES => self.gradients.merge(wire_type, from, context),
+            _ => encoding::skip_field(wire_type, field, from, context),
+        }
+    }
+
+    fn encoded_len(&self) -> usize {
+        let keys = match self.keys.len() {
+            0 => 0,
+            _ => encoding::bytes::encoded_len(KEYS, &self.keys),
+        };
+        keys + self.gradients.encoded_len()
+    }
+
+    fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
 
 impl Message for DenseBlocks {
     fn encode_raw(&self, out: &mut impl BufMut) {
@@ -192,7 +251,16 @@ mod tests {
         uninitialized: u32,
     }
 
-    fn assert_encodes_as<T: Message + Default>(message: &T, generated: &Generated) {
+    /// The same for `RowGradients`.
+    #[derive(Clone, PartialEq, Message)]
+    struct GeneratedRows {
+        #[prost(bytes = "bytes", tag = "1")]
+        keys: Bytes,
+        #[prost(bytes = "bytes", tag = "2")]
+        gradients: Bytes,
+    }
+
+    fn assert_encodes_as<T: Message + Default>(message: &T, generated: &impl Message) {
         let wire = generated.encode_to_vec();
         assert_eq!((&message.encode_to_vec(), message.encoded_len()), (&wire, wire.len()));
         assert_eq!(T::decode(&wire[..]).unwrap().encode_to_vec(), wire);
@@ -212,6 +280,8 @@ mod tests {
         ];
         assert_eq!(fields("DenseBlocks"), expected[..2]);
         assert_eq!(fields("PulledDense"), expected);
+        let rows = [format!("bytes keys = {KEYS};"), format!("bytes gradients = {VALUES};")];
+        assert_eq!(fields("RowGradients"), rows);
     }
 
     proptest! {
@@ -228,9 +298,19 @@ mod tests {
         }
 
         #[test]
+        fn pushed_pieces_encode_as_one_field(keys: Vec<u8>, pieces: Vec<Vec<u8>>) {
+            let keys = Bytes::from(keys);
+            let generated = GeneratedRows { keys: keys.clone(), gradients: pieces.concat().into() };
+            let mut gradients = Scattered::default();
+            pieces.into_iter().for_each(|piece| gradients.push(piece.into()));
+            assert_encodes_as(&RowGradients { keys, gradients }, &generated);
+        }
+
+        #[test]
         fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
             _ = DenseBlocks::decode(&bytes[..]);
             _ = PulledDense::decode(&bytes[..]);
+            _ = RowGradients::decode(&bytes[..]);
         }
     }
 }

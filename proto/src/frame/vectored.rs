@@ -11,6 +11,7 @@ use prost::encoding::{WireType, encoded_len_varint};
 
 use crate::frame::scattered::{self, Scattered};
 use crate::frame::{self, Kind};
+use crate::tensor::put_keys;
 use crate::v1::{self, contribution, pull_part_response, record, update};
 
 /// Size in bytes below which copying a tensor is cheaper than sending it as a separate buffer.
@@ -196,9 +197,11 @@ impl Segments {
         }
     }
 
-    fn double(&mut self, tag: u32, value: f64) {
-        if value != 0.0 {
-            prost::encoding::double::encode(tag, &value, &mut self.open);
+    /// Appends a packed `fixed64` field.
+    fn fixed(&mut self, tag: u32, numbers: &[u64]) {
+        if !numbers.is_empty() {
+            self.head(tag, size_of_val(numbers));
+            put_keys(&mut self.open, numbers);
         }
     }
 
@@ -249,6 +252,7 @@ impl Gather for v1::PullRows {
         out.uint(1, self.variable);
         out.bytes(2, &self.keys);
         out.uint(3, self.compressed);
+        out.bytes(4, &self.more_tables);
     }
 }
 
@@ -336,6 +340,7 @@ impl Gather for v1::Update {
         }
         out.uint(5, self.compressed);
         out.bytes(6, &self.summaries);
+        out.bytes(7, &self.more_tables);
         if let Some(scale) = self.lr_scale {
             prost::encoding::float::encode(120, &scale, &mut out.open);
         }
@@ -370,8 +375,8 @@ impl Gather for v1::Contribution {
 
 impl Gather for v1::RowGradients {
     fn gather(&self, out: &mut Segments) {
-        out.bytes(1, &self.keys);
-        out.bytes(2, &self.gradients);
+        out.bytes(scattered::KEYS, &self.keys);
+        out.scattered(scattered::VALUES, &self.gradients);
     }
 }
 
@@ -430,10 +435,8 @@ impl Gather for v1::ResolvedUpdate {
         if let Some(update) = &self.update {
             out.message(1, update);
         }
-        out.float(2, self.learning_rate);
-        out.uint(3, self.step);
-        out.double(4, self.beta1_power);
-        out.double(5, self.beta2_power);
+        out.fixed(2, &self.steps);
+        self.scalars.iter().for_each(|scalars| out.small(3, scalars));
     }
 }
 
@@ -471,7 +474,8 @@ mod tests {
     fn body() -> impl Strategy<Value = Option<update::Body>> {
         prop_oneof![
             Just(None),
-            (tensor(), tensor()).prop_map(|(keys, gradients)| {
+            (tensor(), prop::collection::vec(tensor(), 0..4)).prop_map(|(keys, pieces)| {
+                let gradients = pieces.into_iter().collect();
                 Some(update::Body::Rows(v1::RowGradients { keys, gradients }))
             }),
             blocks().prop_map(|blocks| Some(update::Body::Gradients(blocks))),
@@ -568,6 +572,7 @@ mod tests {
                 epoch: (shard % 3) as f32,
                 compressed: !traceparent.is_empty(),
                 summaries: traceparent.clone(),
+                more_tables: traceparent.clone(),
                 missed_steps: shard,
             });
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
@@ -578,7 +583,7 @@ mod tests {
             })?;
             let compressed = shard % 2 == 0;
             let rows = tensors.into_iter();
-            let rows = rows.map(|(variable, keys)| v1::PullRows { variable, keys, compressed });
+            let rows = rows.map(|(variable, keys)| v1::PullRows { variable, keys, compressed, more_tables: traceparent.clone() });
             let dense = v1::PullDense {
                 variable: shard, have_lsn: clock, first_block: 1, end_block: shard, compressed,
             };
@@ -619,7 +624,8 @@ mod tests {
             let (learning_rate, beta1_power, beta2_power) = powers;
             let updates = updates.into_iter().map(|(variable, body)| {
                 let update = Some(v1::Update { variable, body, lr_scale: Some(0.5), epoch: 1.5, ..Default::default() });
-                v1::ResolvedUpdate { update, learning_rate, step: clock, beta1_power, beta2_power }
+                let scalars = v1::StepScalars { variables: 2, learning_rate, missed_steps: variable, beta1_power, beta2_power };
+                v1::ResolvedUpdate { update, steps: vec![clock, 0], scalars: vec![scalars; 2] }
             });
             let rejection = rejected.then_some(v1::Rejection { reason: 3, variable: 1 });
             let updates = updates.chain([v1::ResolvedUpdate::default()]).collect();

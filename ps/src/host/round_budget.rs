@@ -9,7 +9,7 @@ use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use crate::host::server_state::ServerState;
 use crate::shard::Shard;
 use crate::storage::record::{Change, Push, Update};
-use crate::storage::rounds::cost;
+use crate::storage::rounds::update_cost;
 
 /// Whether a push's contributions fit within the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ impl ServerState {
         let contributes = |update: &&Update| matches!(update.change, Change::Contribution { .. });
         let mut contributions = push.updates.iter().filter(contributes);
         let Some(first) = contributions.next() else { return RoundCapacity::Enough };
-        let bytes = cost(&first.change) + contributions.map(|one| cost(&one.change)).sum::<usize>();
+        let bytes = update_cost(first) + contributions.map(update_cost).sum::<usize>();
         let bytes_max = self.process.config.contribution_bytes_max;
         // Workers that contribute and then exit during one long round must not fill the server. For
         // shards with a primary elsewhere, that primary drops their contributions.
@@ -50,7 +50,7 @@ impl ServerState {
         let of_job = replicas.iter().filter(|hosted| hosted.key.job == job);
         if of_job.map(|hosted| hosted.round_bytes.open()).sum::<usize>() + bytes > bytes_max {
             let reason = RejectionReason::RoundTooLarge;
-            return RoundCapacity::Never(Rejection { reason, variable: first.variable });
+            return RoundCapacity::Never(Rejection { reason, variable: first.variable() });
         }
         // Only wait for jobs with lower IDs, or two jobs could deadlock on each other's rounds.
         if replicas.iter().any(|hosted| hosted.key.job < job && hosted.round_bytes.open() > 0) {

@@ -48,10 +48,10 @@ const fn list(field: u32, inside: &'static [List]) -> List {
 
 pub(crate) const PULL: Lists = Lists { parts: 3, items: &[list(3, &[]), list(4, &[])] };
 pub(crate) const PUSH: Lists = Lists { parts: 7, items: &[list(4, &[])] };
-/// Records, including push updates, per-variable modes and end-of-round steps.
+/// Records, including push updates with their scalars, per-variable modes and end-of-round steps.
 pub(crate) const REPLICATE: Lists = Lists { parts: 3, items: &[list(5, RECORD)] };
 const RECORD: &[List] = &[
-    list(3, &[list(5, &[])]),
+    list(3, &[list(5, &[list(3, &[])])]),
     list(4, &[]),
     list(72, &[list(2, &[list(3, &[])])]),
     list(73, &[list(2, &[])]),

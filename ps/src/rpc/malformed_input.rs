@@ -3,6 +3,7 @@
 // tidy: not simulated: tests.
 
 mod frames;
+mod packs;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,7 +31,7 @@ use crate::test_support::serving;
 fn a_push() -> v1::PushRequest {
     let rows = v1::RowGradients {
         keys: [3u64, 9].iter().flat_map(|key| key.to_le_bytes()).collect(),
-        gradients: [1f32, 2.0].iter().flat_map(|value| value.to_le_bytes()).collect(),
+        gradients: [1f32, 2.0].map(f32::to_le_bytes).concat().into(),
     };
     let values =
         v1::DenseBlocks { blocks: vec![0, 2], values: bytes::Bytes::from(vec![0; 13 * 4]).into() };
@@ -75,7 +76,7 @@ fn a_pull() -> v1::PullRequest {
             latest: false,
             shard: 0,
             epoch: 1,
-            rows: vec![v1::PullRows { variable: COUNTS.0, keys, compressed: false }],
+            rows: vec![v1::PullRows { variable: COUNTS.0, keys, ..Default::default() }],
             dense: vec![v1::PullDense { variable: DENSE.0, ..Default::default() }],
         }],
         ..Default::default()
@@ -92,9 +93,12 @@ fn some_records() -> v1::ShardRecords {
         rejection: None,
         updates: vec![v1::ResolvedUpdate {
             update: Some(update),
-            learning_rate: -1.0,
-            step: 1,
-            ..Default::default()
+            steps: vec![1],
+            scalars: vec![v1::StepScalars {
+                variables: 1,
+                learning_rate: -1.0,
+                ..Default::default()
+            }],
         }],
         step: None,
     };
@@ -348,7 +352,8 @@ async fn pull_with_oversized_response_is_rejected() {
     let (host, _) = serving();
     let keys = (0..6_000_000u64).flat_map(u64::to_le_bytes).collect();
     let mut request = a_pull();
-    request.parts[0].rows = vec![v1::PullRows { variable: EMBEDDING.0, keys, compressed: false }];
+    request.parts[0].rows =
+        vec![v1::PullRows { variable: EMBEDDING.0, keys, ..Default::default() }];
     let status =
         pull::serve(Some(&host), request, &mut BytesMut::new()).await.expect_err("72 MB of rows");
     assert_eq!(status.code(), Code::InvalidArgument);
@@ -375,7 +380,7 @@ async fn pull_size_limit_includes_per_part_overhead() {
     let keys = (0..).filter(here).take(count).flat_map(u64::to_le_bytes).collect();
     let part = |shard| v1::PullPart { shard, epoch: 1, ..Default::default() };
     let mut parts: Vec<_> = (0..SHARDS_MAX).map(part).collect();
-    parts[0].rows = vec![v1::PullRows { variable: EMBEDDING.0, keys, compressed: false }];
+    parts[0].rows = vec![v1::PullRows { variable: EMBEDDING.0, keys, ..Default::default() }];
     let request = v1::PullRequest { job: 2, parts, ..a_pull() };
     let answer = pull::serve(Some(&host), request, &mut BytesMut::new()).await;
     let Err(status) = answer else { panic!("the response should exceed the message size limit") };
@@ -424,9 +429,9 @@ async fn pull_returns_one_row_per_key_for_large_and_empty_lists() {
     let keys = |keys: std::ops::Range<u64>| keys.flat_map(u64::to_le_bytes).collect();
     let mut request = a_pull();
     request.parts[0].rows = vec![
-        v1::PullRows { variable: COUNTS.0, keys: keys(0..5000), compressed: false },
-        v1::PullRows { variable: EMBEDDING.0, keys: keys(0..0), compressed: false },
-        v1::PullRows { variable: 4, keys: keys(0..1), compressed: false },
+        v1::PullRows { variable: COUNTS.0, keys: keys(0..5000), ..Default::default() },
+        v1::PullRows { variable: EMBEDDING.0, keys: keys(0..0), ..Default::default() },
+        v1::PullRows { variable: 4, keys: keys(0..1), ..Default::default() },
     ];
     let reply =
         pull::serve(Some(&host), request.clone(), &mut BytesMut::new()).await.expect("well-formed");

@@ -31,9 +31,9 @@ const KEYS_PER_LOCK: usize = 2048;
 const TYPICAL_BYTES: usize = 768 << 10;
 /// Maximum encoded size of a block index, in bytes.
 const NUMBER_BYTES_MAX: usize = 5;
-/// Maximum encoded size of a part, excluding its tables and dense variables.
+/// Maximum encoded size of a part, excluding its packs and dense variables.
 const PART_BYTES_MAX: usize = 48;
-/// Maximum encoded size of a table in a part, excluding its values.
+/// Maximum encoded size of a pack in a part, excluding its values.
 const ROWS_BYTES_MAX: usize = 5;
 /// Maximum encoded size of a dense variable in a part, excluding its blocks.
 const DENSE_BYTES_MAX: usize = 21;
@@ -176,7 +176,6 @@ async fn pull_part(
     };
     // A part of typical size is read with a single acquisition of the lock.
     let mut done = read(&mut |state| {
-        state.prefetch(part.rows.iter().map(|rows| VariableId(rows.variable)));
         (pulled.lsn, pulled.clock) = (state.last().0, state.clock());
         pulled.changed_lsn = state.changed.0;
         sequence = part.state.as_ref().map(|wanted| state.last_sequence(SessionId(wanted.session)));
@@ -218,31 +217,47 @@ fn pull_dense(
 struct Rows<'a> {
     wanted: &'a [v1::PullRows],
     version: Version,
-    /// Index of the next entry of `wanted`, and the byte offset reached in its keys.
+    /// The keys of all tables, in lists of at most [`KEYS_PER_LOCK`].
+    lists: Vec<(VariableId, Keys<'a>, Encoding)>,
+    /// Index of the next entry of `lists`.
     next: usize,
-    offset: usize,
     /// End offset of the values of each entry of `wanted`.
     ends: Vec<usize>,
 }
 
 impl<'a> Rows<'a> {
     fn new(wanted: &'a [v1::PullRows], version: Version) -> Self {
-        let ends = Vec::with_capacity(wanted.len());
-        Rows { wanted, version, next: 0, offset: 0, ends }
+        let tables = wanted.iter().map(|rows| rows.pack().variable_count()).sum();
+        let mut lists = Vec::with_capacity(tables);
+        for rows in wanted {
+            let encoding = Encoding::Weights.when(rows.compressed);
+            for (table, keys) in rows.pack().lists() {
+                keys.chunks(KEYS_PER_LOCK).for_each(|keys| lists.push((table, keys, encoding)));
+            }
+        }
+        Rows { wanted, version, lists, next: 0, ends: Vec::with_capacity(wanted.len()) }
     }
 
-    /// Reserves space for all rows in `out`, which must be empty.
+    /// Checks the tables, and reserves space for all rows in `out`, which must be empty.
     fn reserve(
         &mut self,
         state: &ShardState,
         out: &mut BytesMut,
         remaining: &mut usize,
     ) -> Result<(), PartError> {
+        state.prefetch(self.lists.iter().map(|&(table, ..)| table));
         let mut bytes = 0usize;
         for wanted in self.wanted {
             let count = wanted.keys.len() / KEY_BYTES;
             let encoding = Encoding::Weights.when(wanted.compressed);
-            let row_bytes = state.row_bytes(VariableId(wanted.variable), encoding)?;
+            let first = VariableId(wanted.variable);
+            let row_bytes = state.row_bytes(first, encoding)?;
+            for (table, _) in wanted.pack().starts() {
+                if state.row_bytes(table, encoding)? != row_bytes {
+                    let problem = format!("tables {first} and {table} have different dimensions");
+                    return Err(PartError::Invalid(Invalid::new("more_tables", problem)));
+                }
+            }
             take_capacity("parts.rows.keys", remaining, count.saturating_mul(row_bytes))?;
             bytes += count * row_bytes;
             self.ends.push(bytes);
@@ -251,22 +266,18 @@ impl<'a> Rows<'a> {
         Ok(())
     }
 
-    /// Looks up the next [`KEYS_PER_LOCK`] keys. Returns true once all keys are done.
+    /// Looks up the next lists, up to [`KEYS_PER_LOCK`] keys. Returns true once all keys are done.
     fn pull_some(&mut self, state: &ShardState, out: &mut BytesMut) -> Result<bool, PartError> {
-        let mut budget = KEYS_PER_LOCK * KEY_BYTES;
-        let mut now = Vec::with_capacity((self.wanted.len() - self.next).min(KEYS_PER_LOCK));
-        while let Some(wanted) = self.wanted.get(self.next).filter(|_| budget > 0) {
-            let rest = &wanted.keys[self.offset..];
-            let keys = &rest[..rest.len().min(budget)];
-            let encoding = Encoding::Weights.when(wanted.compressed);
-            now.push((VariableId(wanted.variable), Keys::trusted(keys), encoding));
-            (budget, self.offset) = (budget - keys.len(), self.offset + keys.len());
-            if self.offset == wanted.keys.len() {
-                (self.next, self.offset) = (self.next + 1, 0);
-            }
+        let first = self.next;
+        let mut budget = KEYS_PER_LOCK;
+        while let Some((_, keys, _)) = self.lists.get(self.next)
+            && keys.len() <= budget
+        {
+            budget -= keys.len();
+            self.next += 1;
         }
-        state.pull_rows(&now, self.version, out)?;
-        Ok(self.next == self.wanted.len())
+        state.pull_rows(&self.lists[first..self.next], self.version, out)?;
+        Ok(self.next == self.lists.len())
     }
 
     fn finish(&self, out: &mut BytesMut) -> Vec<Bytes> {
@@ -314,7 +325,7 @@ mod tests {
             let keys: Vec<u8> =
                 (0u64..).filter(here).take(count).flat_map(u64::to_le_bytes).collect();
             let rows =
-                vec![v1::PullRows { variable: COUNTS.0, keys: keys.into(), compressed: false }];
+                vec![v1::PullRows { variable: COUNTS.0, keys: keys.into(), ..Default::default() }];
             v1::PullPart { shard, epoch: 1, rows, ..Default::default() }
         };
         let request = v1::PullRequest {

@@ -1,7 +1,6 @@
 //! The primary's decisions to evict rows (docs/internals/protocol.md 2.13).
 
 use downpour_core::id::VariableId;
-use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::v1;
 
 use super::{Role, Shard};
@@ -98,12 +97,11 @@ impl Shard {
     /// Stops the admission counters that `push` writes from outgrowing `headroom`, or lets them
     /// grow again. Replicas differ in their free memory, so the decision is logged.
     pub(super) fn limit_counters(&mut self, push: &Push, mut headroom: u64) {
-        for update in &push.updates {
-            let table = self.state.table_mut(update.variable).filter(|(table, _)| table.admits());
-            let Some(((table, _), (keys, _))) = table.zip(update.change.rows()) else { continue };
-            let bytes = table.fit_counters(keys.len() / KEY_BYTES, &mut headroom);
+        for list in self.state.lists_with_admission(push) {
+            let Some((table, _)) = self.state.table_mut(list.variable()) else { continue };
+            let bytes = table.fit_counters(list.keys.len(), &mut headroom);
             if bytes != table.counter_limit() {
-                let limit = v1::LimitCounters { variable: update.variable.0, bytes };
+                let limit = v1::LimitCounters { variable: list.variable().0, bytes };
                 self.append(Body::LimitCounters(limit));
             }
         }
@@ -115,11 +113,11 @@ impl Shard {
             return Vec::new();
         }
         let mut asking = Vec::new();
-        for update in &push.updates {
-            let Some((table, _)) = self.state.table_mut(update.variable) else { continue };
+        for variable in push.variables() {
+            let Some((table, _)) = self.state.table_mut(variable) else { continue };
             match table.loan().backoff_pushes.checked_sub(1) {
                 Some(left) => table.loan().backoff_pushes = left,
-                None if table.evicts() && !table.is_at_budget() => asking.push(update.variable),
+                None if table.evicts() && !table.is_at_budget() => asking.push(variable),
                 None => {}
             }
         }
@@ -127,8 +125,8 @@ impl Shard {
             return Vec::new();
         }
         let mut shortages = Vec::new();
-        for (update, new_rows) in self.state.rows_to_evict(push, headroom) {
-            let variable = update.variable;
+        for (list, new_rows) in self.state.rows_to_evict(push, headroom) {
+            let variable = list.variable();
             let Some((table, _)) = self.state.table_mut(variable) else { continue };
             let needed = new_rows * table.row_cost();
             if asking.contains(&variable) && needed > table.loan().bytes {
@@ -172,17 +170,15 @@ impl Shard {
     /// first in their loans, and then by evicting their own rows. Returns the bytes for each table.
     pub(super) fn make_room(&mut self, push: &Push, headroom: u64) -> Vec<(VariableId, u64)> {
         let mut freed = Vec::new();
-        for (update, new_rows) in self.state.rows_to_evict(push, headroom) {
-            let Some((table, _)) = self.state.table_mut(update.variable) else { continue };
+        for (list, new_rows) in self.state.rows_to_evict(push, headroom) {
+            let Some((table, _)) = self.state.table_mut(list.variable()) else { continue };
             let borrowed_rows = new_rows.min(table.loan().bytes / table.row_cost());
             let borrowed = borrowed_rows * table.row_cost();
             table.loan().bytes -= borrowed;
-            let keys = update.change.rows().map(|(keys, _)| Keys::trusted(keys));
-            let keep: Vec<u64> = keys.into_iter().flat_map(Keys::iter).collect();
+            let keep = Vec::from_iter(list.keys.iter());
             let missing = new_rows - borrowed_rows;
-            let evicted =
-                self.evict_least_used(update.variable, missing, &keep, update.change.bytes());
-            freed.push((update.variable, borrowed + evicted));
+            let evicted = self.evict_least_used(list.variable(), missing, &keep, list.bytes());
+            freed.push((list.variable(), borrowed + evicted));
         }
         freed
     }

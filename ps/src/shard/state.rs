@@ -5,6 +5,7 @@
 
 mod assignment;
 mod averaging;
+mod check;
 mod digest;
 mod eviction;
 mod optimizer_state;
@@ -27,7 +28,7 @@ use downpour_core::model::spec::{Shape, TableSpec, Variable};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::protocol::clocks::{CLOCK_SHARD, ClockTable};
 use downpour_core::protocol::dedup::{
-    ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, RejectionReason, SessionState,
+    ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, SessionState,
 };
 use downpour_core::protocol::lineage::Lineage;
 use downpour_core::simd::prefetch::Prefetcher;
@@ -36,18 +37,20 @@ use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use thiserror::Error;
 
+use self::averaging::Buffers;
+use self::check::{FiniteCheck, UninitializedBlocks};
 pub use self::resolve::Staleness;
 use crate::storage::attachments::Attachments;
 use crate::storage::averaging::Averaging;
 pub use crate::storage::averaging::Version;
 use crate::storage::dense::{Dense, Partition};
 use crate::storage::interner::Interner;
-use crate::storage::record::{Body, Change, Push, Record, Update};
+use crate::storage::record::{Body, Change, List, Push, Record, Update};
 use crate::storage::rounds::Contributions;
 use crate::storage::snapshot::{
     self, MetadataSource, SnapshotClosed, SnapshotId, Snapshots, rows_chunk,
 };
-use crate::storage::table::{self, Access, RowHints, Table, TableConfig};
+use crate::storage::table::{Access, RowHints, Table, TableConfig};
 
 /// The immutable properties of a shard, which are not stored in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -487,15 +490,23 @@ impl ShardState {
         version: Version,
         out: &mut BytesMut,
     ) -> Result<(), PullError> {
-        let lists = wanted.iter().map_while(|&(id, keys, _)| Some((self.table(id)?, keys)));
         for &(id, keys, _) in wanted {
             self.averaging.prefetch(id, keys, version);
         }
-        let mut hints = RowHints::compute(lists, Access::Pull);
+        let hints_from = |first: usize| {
+            let lists = wanted[first..].iter();
+            let lists = lists.map_while(|&(id, keys, _)| Some((self.table(id)?, keys)));
+            RowHints::compute(lists, Access::Pull)
+        };
+        let mut hints = hints_from(0);
         let mut floats = BytesMut::new();
-        wanted
-            .iter()
-            .try_for_each(|&table| self.pull_table(table, version, &mut floats, &mut hints, out))
+        for (at, &table) in wanted.iter().enumerate() {
+            if hints.have_run_out() {
+                hints = hints_from(at);
+            }
+            self.pull_table(table, version, &mut floats, &mut hints, out)?;
+        }
+        Ok(())
     }
 
     /// `floats` is a buffer for rows that are compressed.
@@ -610,52 +621,6 @@ impl ShardState {
         }
     }
 
-    fn check(&self, update: &Update, finite: FiniteCheck) -> Result<(), RejectionReason> {
-        let Update { variable, change, compressed, .. } = update;
-        self.check_shape(*variable, change, *compressed, finite, UninitializedBlocks::Rejected)
-    }
-
-    fn check_shape(
-        &self,
-        id: VariableId,
-        change: &Change,
-        compressed: bool,
-        finite: FiniteCheck,
-        uninitialized: UninitializedBlocks,
-    ) -> Result<(), RejectionReason> {
-        let variable = self.variable(id).ok_or(RejectionReason::UnknownVariable)?;
-        let change = match change {
-            Change::Assignment(assignment) => return variable.check_assignment(assignment, finite),
-            Change::Contribution { gradients, .. } => gradients,
-            change => change,
-        };
-        let is_trusted = finite == FiniteCheck::Skipped;
-        let is_finite = match (&variable.parameters, change) {
-            (Parameters::Table(table), Change::Rows { keys, gradients }) => {
-                let encoding = Encoding::RowGradients.when(compressed);
-                let fits = table::fits(keys, gradients, encoding.row_bytes(table.dim()))
-                    && variable.partition.contains_all(Keys::trusted(keys));
-                fits.then(|| is_trusted || encoding.is_finite(gradients, table.dim()))
-            }
-            (Parameters::Dense(dense), Change::Gradients(blocks) | Change::Values(blocks)) => {
-                let encoding = Encoding::DenseGradients.when(compressed);
-                let is_ready = !change.is_gradient()
-                    || uninitialized == UninitializedBlocks::Allowed
-                    || dense.initialized(&blocks.numbers);
-                let fits = is_ready && dense.fits(&blocks.numbers, &blocks.floats, encoding);
-                fits.then(|| {
-                    is_trusted || dense.is_finite(&blocks.numbers, &blocks.floats, encoding)
-                })
-            }
-            _ => None,
-        };
-        if is_finite.ok_or(RejectionReason::WrongShape)? {
-            Ok(())
-        } else {
-            Err(RejectionReason::NotFinite)
-        }
-    }
-
     fn apply_push(
         &mut self,
         source: Source,
@@ -663,7 +628,7 @@ impl ShardState {
         lsn: Lsn,
     ) -> Result<ApplyStats, ApplyError> {
         if source == Source::Remote {
-            self.prefetch(push.updates.iter().map(|update| update.variable));
+            self.prefetch(push.variables());
         }
         if self.dedup_table.check(push.session, push.sequence) != DedupVerdict::Apply {
             return Err(ApplyError::Sequence(lsn));
@@ -672,33 +637,35 @@ impl ShardState {
         if source == Source::Remote && !push.updates.iter().all(fits) {
             return Err(ApplyError::Mismatch(lsn));
         }
-        let lists = push.updates.iter().filter_map(|update| match &update.change {
-            Change::Rows { keys, .. } => Some((self.table(update.variable)?, Keys::trusted(keys))),
-            _ => None,
-        });
         for update in push.updates.iter().filter(|update| !update.summaries.is_empty()) {
-            if let Change::Rows { keys, .. } = &update.change {
-                self.averaging.prefetch(update.variable, Keys::trusted(keys), Version::Latest);
+            for list in update.lists() {
+                self.averaging.prefetch(list.variable(), list.keys, Version::Latest);
             }
         }
-        let mut hints = RowHints::compute(lists, Access::Push);
-        let mut buffer = Vec::new();
+        let mut lists = push.lists();
+        let mut hints = self.hints_for_push(lists.clone());
+        let mut buffers = Buffers::default();
         let mut has_gradients = false;
         let mut applied = ApplyStats::default();
-        for update in &push.updates {
-            if let Change::Contribution { round, gradients } = &update.change {
-                self.contribute(push.session, *round, update.variable, gradients.detached());
-                self.contributions.set_rate(push.session, *round, update.variable, update.rate);
+        while let Some(list) = lists.next() {
+            let id = list.variable();
+            let Update { change, rate, .. } = list.update;
+            if let Change::Contribution { round, gradients } = change {
+                self.contribute(push.session, *round, id, list.detach(gradients));
+                self.contributions.set_rate(push.session, *round, id, *rate);
                 continue;
             }
-            has_gradients |= update.change.is_gradient();
-            applied.skipped_elements += self.apply_update(update, &mut hints, &mut buffer, lsn);
-            let variable = &mut self.variables[update.variable.0 as usize - 1];
-            if let Change::Assignment(assignment) = &update.change {
+            has_gradients |= list.is_gradient();
+            applied.skipped_elements += self.apply_list(list, &mut hints, &mut buffers, lsn);
+            let variable = &mut self.variables[id.0 as usize - 1];
+            if let Change::Assignment(assignment) = change {
                 variable.assign(assignment, lsn);
-                self.averaging.forget_keys(update.variable, Keys::trusted(&assignment.keys));
+                self.averaging.forget_keys(id, list.keys);
             }
             variable.report(&mut applied);
+            if hints.have_run_out() {
+                hints = self.hints_for_push(lists.clone());
+            }
         }
         if has_gradients {
             self.settle_idle_leads(lsn);
@@ -709,6 +676,13 @@ impl ShardState {
         }
         self.dedup_table.record(push.session, push.sequence, lsn, push.rejection);
         Ok(applied)
+    }
+
+    /// Looks up the rows of the next lists together, and prefetches them.
+    fn hints_for_push<'a>(&self, lists: impl Iterator<Item = List<'a>>) -> RowHints {
+        let lists = lists.filter(|list| matches!(list.update.change, Change::Rows { .. }));
+        let lists = lists.filter_map(|list| Some((self.table(list.variable())?, list.keys)));
+        RowHints::compute(lists, Access::Push)
     }
 
     fn define(&mut self, variable: &Variable, lsn: Lsn) -> Result<ApplyStats, ApplyError> {
@@ -797,24 +771,6 @@ impl snapshot::Parameters for SnapshotParameters<'_> {
 enum Source {
     Local,
     Remote,
-}
-
-/// Whether validation scans the floats for non-finite values.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum FiniteCheck {
-    /// Scan the floats, as the primary does.
-    Required,
-    /// Skip the scan, because the primary has done it.
-    Skipped,
-}
-
-/// Whether gradients are accepted for blocks that have no values yet.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum UninitializedBlocks {
-    /// Used for snapshots, in which contributions precede the block values.
-    Allowed,
-    /// Used for pushes, which must follow the block values.
-    Rejected,
 }
 
 fn shared(variable: &Variable) -> Arc<Variable> {

@@ -9,6 +9,7 @@ pub(crate) mod fixture;
 mod identity;
 mod learner;
 mod optimizers;
+mod packs;
 mod rollback;
 mod simulation;
 mod snapshot;
@@ -687,7 +688,7 @@ fn diverged_backup_stops_acknowledging_and_yields_promotion() {
     let mut records = owned(&batch.records);
     // Simulate a backup whose arithmetic gives different results.
     if let Body::Push(push) = &mut records[0].body {
-        push.updates[0].scalars.learning_rate = -2.0;
+        push.updates[0].runs[0].scalars.learning_rate = -2.0;
     }
     let send = |primary: &mut Shard, backup: &mut Shard, batch: Batch, records| {
         let incoming = IncomingBatch { records, ..received(server(1), &batch) };

@@ -1,6 +1,8 @@
 //! Log records. A record is self-contained (docs/internals/protocol.md 2.3): applying it reads only
 //! the record and the rows that it names.
 
+mod update;
+
 use bytes::Bytes;
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::id::{Lsn, SessionId, VariableId};
@@ -9,13 +11,15 @@ use downpour_core::model::spec::Variable;
 use downpour_core::protocol::clocks::{ModeChange, Participant, Round};
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection};
 use downpour_core::protocol::marks::TaskStep;
-use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::convert::attachment::{AttachmentChunk, parse_name};
 use downpour_proto::convert::{clock, validate};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::{Invalid, v1};
 use prost::Message;
+
+pub(crate) use update::List;
+pub use update::{Run, Update};
 
 /// One entry of a shard's log.
 #[derive(Clone, Debug, PartialEq)]
@@ -92,7 +96,7 @@ pub struct Push {
     /// The rejection, if any. A full rejection changes only the session state. After a partial one,
     /// `updates` holds the admitted part.
     pub rejection: Option<Rejection>,
-    /// The updates, in ascending variable order.
+    /// The updates. A variable appears in at most one of them.
     pub updates: Vec<Update>,
     /// The step of a task that the updates come from.
     pub step: Option<TaskStep>,
@@ -114,33 +118,12 @@ impl From<v1::Read> for ReadVersion {
     }
 }
 
-/// An update of one variable, including all values that the primary resolved.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Update {
-    /// The variable to update.
-    pub variable: VariableId,
-    /// The gradients or values to apply.
-    pub change: Change,
-    /// Whether the gradients are compressed. The log keeps them so, and every replica decodes them.
-    pub compressed: bool,
-    /// Empty, or one f32 per row that describes the weights that its gradient was computed from.
-    pub summaries: Bytes,
-    /// The worker's inputs to the learning rate. Only a contribution needs them after it is
-    /// resolved, because its round ends later.
-    pub rate: PushRate,
-    /// Number of updates to the variable on this shard, including this one. Setting initial values
-    /// does not count.
-    pub step: u64,
-    /// The learning rate and the powers of beta.
-    pub scalars: StepScalars,
-}
-
 /// The payload of an update. Its bytes are slices of the request that carried it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// Gradients of a table's rows.
+    /// Gradients of the rows of one or more tables.
     Rows {
-        /// Raw little-endian keys, strictly increasing.
+        /// Raw little-endian keys, table by table. Those of one table are strictly increasing.
         keys: Bytes,
         /// The gradients, of shape keys × dim.
         gradients: Bytes,
@@ -172,9 +155,8 @@ pub struct Blocks {
 /// Overhead in bytes of a push record over its push part, when sent alone to a backup: seven
 /// message headers and 14 numeric fields of up to 11 bytes each.
 const ENVELOPE_BYTES: usize = 208;
-/// Overhead in bytes per update: a header of up to 6 bytes, plus the values that the primary
-/// resolves.
-const RESOLVED_BYTES: usize = 6 + 5 + 11 + 2 * 9;
+/// Overhead in bytes per variable: two headers, its step count, and scalars of its own.
+const RESOLVED_BYTES: usize = 2 * 5 + 8 + 35;
 
 /// Returns the encoded size of a push part, after checking that its record fits into one message to
 /// a backup.
@@ -183,7 +165,8 @@ const RESOLVED_BYTES: usize = 6 + 5 + 11 + 2 * 9;
 /// Fails if the record would be too large to replicate.
 pub(crate) fn checked_part_bytes(part: &v1::PushPart) -> Result<usize, Invalid> {
     let part_bytes = part.encoded_len();
-    let bytes = part_bytes + part.updates.len() * RESOLVED_BYTES + ENVELOPE_BYTES;
+    let variables: usize = part.updates.iter().map(|update| update.pack().variable_count()).sum();
+    let bytes = part_bytes + variables * RESOLVED_BYTES + ENVELOPE_BYTES;
     if bytes > MESSAGE_BYTES_MAX {
         let problem = format!(
             "would make a log record of {bytes} bytes, but the message limit is \
@@ -237,29 +220,6 @@ impl Record {
     pub fn rows(&self) -> u64 {
         let Body::Push(push) = &self.body else { return 0 };
         push.updates.iter().map(|update| update.change.items()).sum::<usize>() as u64
-    }
-}
-
-impl Update {
-    /// Converts an update as sent by a client, before the primary has resolved its step and
-    /// scalars.
-    ///
-    /// # Errors
-    /// Fails if the update has no body.
-    pub fn unresolved(update: v1::Update) -> Result<Self, Invalid> {
-        Ok(Update {
-            variable: VariableId(update.variable),
-            rate: PushRate::from(&update),
-            change: required("updates.body", update.body)?.try_into()?,
-            step: 0,
-            compressed: update.compressed,
-            summaries: update.summaries,
-            scalars: StepScalars { missed_steps: update.missed_steps, ..scalars(0.0, 0.0, 0.0)? },
-        })
-    }
-
-    fn bytes(&self) -> usize {
-        size_of::<Update>() + self.change.bytes() + self.summaries.len()
     }
 }
 
@@ -339,7 +299,7 @@ impl Change {
     }
 
     /// Like `rows`, but mutable.
-    pub(crate) fn rows_mut(&mut self) -> Option<(&mut Bytes, &mut Bytes)> {
+    fn rows_mut(&mut self) -> Option<(&mut Bytes, &mut Bytes)> {
         match self {
             Change::Rows { keys, gradients } => Some((keys, gradients)),
             Change::Assignment(item) => Some((&mut item.keys, &mut item.values)),
@@ -406,7 +366,7 @@ impl TryFrom<v1::update::Body> for Change {
 
 impl From<v1::RowGradients> for Change {
     fn from(rows: v1::RowGradients) -> Self {
-        Change::Rows { keys: rows.keys, gradients: rows.gradients }
+        Change::Rows { keys: rows.keys, gradients: rows.gradients.into_contiguous() }
     }
 }
 
@@ -415,7 +375,7 @@ impl From<&Change> for v1::update::Body {
         match change {
             Change::Rows { keys, gradients } => v1::update::Body::Rows(v1::RowGradients {
                 keys: keys.clone(),
-                gradients: gradients.clone(),
+                gradients: gradients.clone().into(),
             }),
             Change::Gradients(blocks) => v1::update::Body::Gradients(blocks.into()),
             Change::Values(blocks) => v1::update::Body::Values(blocks.into()),
@@ -515,27 +475,6 @@ impl From<&Push> for v1::PushRecord {
     }
 }
 
-impl From<&Update> for v1::ResolvedUpdate {
-    fn from(update: &Update) -> Self {
-        v1::ResolvedUpdate {
-            update: Some(v1::Update {
-                compressed: update.compressed,
-                summaries: if planted(Bug::DampOnlyOnPrimary) {
-                    Bytes::new()
-                } else {
-                    update.summaries.clone()
-                },
-                missed_steps: update.scalars.missed_steps,
-                ..update.change.to_proto(update.variable, update.rate)
-            }),
-            learning_rate: update.scalars.learning_rate,
-            step: update.step,
-            beta1_power: update.scalars.beta1_power,
-            beta2_power: update.scalars.beta2_power,
-        }
-    }
-}
-
 impl TryFrom<v1::Record> for Record {
     type Error = Invalid;
 
@@ -582,14 +521,9 @@ impl TryFrom<v1::PushRecord> for Push {
         if push.session == 0 || push.sequence == 0 {
             return Err(Invalid::new("record.push.sequence", "missing sequence or session"));
         }
+        validate::updates(push.updates.iter().filter_map(|resolved| resolved.update.as_ref()))?;
         let updates =
-            push.updates.into_iter().map(Update::try_from).collect::<Result<Vec<_>, _>>()?;
-        if !updates.is_sorted_by(|a, b| a.variable < b.variable) {
-            return Err(Invalid::new(
-                "record.push.updates",
-                "must be in strictly increasing variable order",
-            ));
-        }
+            push.updates.into_iter().map(Update::resolved).collect::<Result<Vec<_>, _>>()?;
         let rejection = push.rejection.map(Rejection::try_from).transpose()?;
         if rejection.is_some_and(|rejection| !rejection.is_partial()) && !updates.is_empty() {
             return Err(Invalid::new("record.push.updates", "must be empty for a rejected push"));
@@ -601,27 +535,6 @@ impl TryFrom<v1::PushRecord> for Push {
             step: push.step.map(Into::into),
             rejection,
             updates,
-        })
-    }
-}
-
-impl TryFrom<v1::ResolvedUpdate> for Update {
-    type Error = Invalid;
-
-    fn try_from(resolved: v1::ResolvedUpdate) -> Result<Self, Invalid> {
-        let update = required("record.update", resolved.update)?;
-        validate::update(&update)?;
-        Ok(Update {
-            variable: VariableId(update.variable),
-            rate: PushRate::from(&update),
-            change: required("record.update.body", update.body)?.try_into()?,
-            step: resolved.step,
-            compressed: update.compressed,
-            summaries: update.summaries,
-            scalars: StepScalars {
-                missed_steps: update.missed_steps,
-                ..scalars(resolved.learning_rate, resolved.beta1_power, resolved.beta2_power)?
-            },
         })
     }
 }
@@ -658,13 +571,11 @@ mod tests {
             gradients: Bytes::copy_from_slice(&1f32.to_le_bytes()),
         };
         let update = Update {
-            variable: VariableId(3),
+            runs: vec![Run { variable: VariableId(3), start: 0, step: 9, scalars }],
             change,
             compressed: false,
             summaries: Bytes::new(),
             rate: PushRate { scale: 0.5, epoch: 1.5 },
-            step: 9,
-            scalars,
         };
         let push = Push {
             session: SessionId(4),
@@ -696,11 +607,9 @@ mod tests {
         let update = |(variable, change)| Update {
             compressed: false,
             summaries: Bytes::new(),
-            variable,
+            runs: vec![Run { variable, start: 0, step: 0, scalars }],
             change,
             rate: Default::default(),
-            step: 0,
-            scalars,
         };
         let push = Push {
             session: SessionId(4),
@@ -750,10 +659,14 @@ mod tests {
             let part = v1::PushPart { shard, epoch, sequence, updates, rollback_epoch, read };
             let resolved = part.updates.iter().map(|update| v1::ResolvedUpdate {
                 update: Some(update.clone()),
-                learning_rate: 1.0,
-                step: max,
-                beta1_power: 1.0,
-                beta2_power: 1.0,
+                steps: vec![max],
+                scalars: vec![v1::StepScalars {
+                    variables: u32::from(u16::MAX),
+                    learning_rate: 1.0,
+                    missed_steps: u32::MAX,
+                    beta1_power: 1.0,
+                    beta2_power: 1.0,
+                }],
             });
             let push = v1::PushRecord {
                 session: max,

@@ -16,7 +16,7 @@ use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_proto::tensor::Keys;
 use downpour_proto::{Invalid, v1};
 
-use crate::storage::record::{Blocks, Change};
+use crate::storage::record::{Blocks, Change, Update};
 
 /// Approximate memory cost of a buffered update without its tensors, in bytes. It also bounds the
 /// number of updates.
@@ -25,6 +25,11 @@ const UPDATE_BYTES: usize = 128;
 /// Returns the memory cost of buffering a change, in bytes.
 pub(crate) fn cost(change: &Change) -> usize {
     UPDATE_BYTES + change.bytes()
+}
+
+/// Returns the memory cost of buffering an update, with one change for each of its variables.
+pub(crate) fn update_cost(update: &Update) -> usize {
+    update.runs.len() * UPDATE_BYTES + update.change.bytes()
 }
 
 /// The buffered contributions of one shard.

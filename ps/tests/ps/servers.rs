@@ -160,7 +160,7 @@ impl Client<'_> {
             rows: vec![v1::PullRows {
                 variable: 1,
                 keys: key_of(shard).to_le_bytes().to_vec().into(),
-                compressed: false,
+                ..Default::default()
             }],
             dense: Vec::new(),
         };
@@ -451,10 +451,12 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
         rejection: None,
         updates: vec![v1::ResolvedUpdate {
             update: Some(update),
-            learning_rate: -1.0,
-            step: 1,
-            beta1_power: 0.0,
-            beta2_power: 0.0,
+            steps: vec![1],
+            scalars: vec![v1::StepScalars {
+                variables: 1,
+                learning_rate: -1.0,
+                ..Default::default()
+            }],
         }],
         step: None,
     };

@@ -5,8 +5,11 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use downpour_fuzz::{job, mutate, write_seeds};
+use downpour_proto::convert::validate;
 use downpour_proto::frame::vectored::{Gather, OWN_BUFFER_BYTES, Segments};
 use downpour_proto::frame::{self, Frame, HELLO_BYTES, Hello, Kind};
+use downpour_proto::pack::Pack;
+use downpour_proto::tensor::Keys;
 use downpour_proto::{Invalid, v1};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 use prost::Message;
@@ -33,6 +36,8 @@ fn run(data: &[u8]) {
     reencode::<v1::ReplicateResponse>(Kind::Replicated, &body);
     reencode::<v1::Failure>(Kind::Failed, &body);
     scattered(&body);
+    row_gradients(&body);
+    packs(&body);
 }
 
 /// Splits a stream that arrives in reads of at most `read_bytes`, as a connection does.
@@ -100,6 +105,51 @@ fn scattered(body: &Bytes) {
     assert_frame(Kind::Push, &blocks, Generated { uninitialized: 0, ..generated }.encode_to_vec());
 }
 
+/// The struct that prost would generate for `RowGradients`.
+#[derive(Message)]
+struct GeneratedRows {
+    #[prost(bytes = "bytes", tag = "1")]
+    keys: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    gradients: Bytes,
+}
+
+fn row_gradients(body: &Bytes) {
+    let ours = v1::RowGradients::decode(body.clone());
+    let generated = GeneratedRows::decode(body.clone());
+    assert_eq!(ours.is_ok(), generated.is_ok());
+    if let (Ok(ours), Ok(generated)) = (ours, generated) {
+        assert_frame(Kind::Push, &ours, generated.encode_to_vec());
+    }
+}
+
+/// Checks that the tables of each pack in a valid request divide its keys among them.
+fn packs(body: &Bytes) {
+    let check = |pack: Pack<'_>, keys: &[u8]| {
+        let mut joined = Vec::new();
+        for (_, own) in pack.lists() {
+            Keys::new("keys", own.as_bytes()).expect("the keys of a table increase");
+            joined.extend_from_slice(own.as_bytes());
+        }
+        assert_eq!(joined, keys);
+    };
+    if let Ok(pull) = v1::PullRequest::decode(body.clone())
+        && validate::pull_request(&pull).is_ok()
+    {
+        for rows in pull.parts.iter().flat_map(|part| &part.rows) {
+            check(rows.pack(), &rows.keys[..]);
+        }
+    }
+    if let Ok(push) = v1::PushRequest::decode(body.clone())
+        && validate::push_request(&push).is_ok()
+    {
+        for update in push.parts.iter().flat_map(|part| &part.updates) {
+            let keys = update.row_gradients().map(|rows| &rows.keys[..]);
+            check(update.pack(), keys.unwrap_or_default());
+        }
+    }
+}
+
 fn seeds() -> Vec<Vec<u8>> {
     let pushes = job::training(0);
     let keys = job::raw_keys([1, 2]);
@@ -110,9 +160,15 @@ fn seeds() -> Vec<Vec<u8>> {
     let shards = vec![v1::ShardRecords { job: 1, epoch: 1, records, ..Default::default() }];
     let replicate = v1::ReplicateRequest { shards, ..Default::default() };
 
-    let rows = vec![v1::PullRows { variable: 1, keys: keys.clone(), compressed: false }];
+    let more_tables = job::more_tables(&keys);
+    let rows = vec![v1::PullRows {
+        variable: 2,
+        keys: keys.repeat(2).into(),
+        compressed: false,
+        more_tables,
+    }];
     let parts = vec![v1::PullPart { epoch: 1, rows, ..Default::default() }];
-    let pull = v1::PullRequest { job: 1, parts, ..Default::default() };
+    let pull = v1::PullRequest { job: 1, incarnation: 1, parts, ..Default::default() };
     let values = job::raw_values(OWN_BUFFER_BYTES + 4).into();
     let dense = v1::PulledDense { blocks: vec![0, 300], values, uninitialized: 99 };
     let pulled = v1::PulledPart {

@@ -205,9 +205,10 @@ fn encoded(message: &impl Message) -> Bytes {
 }
 
 fn pull(job: u64, epoch: u64, keys: Bytes) -> Bytes {
-    let rows = [1, 2]
-        .map(|variable| v1::PullRows { variable, keys: keys.clone(), compressed: variable == 2 })
-        .into();
+    let more_tables = job::more_tables(&keys);
+    let pack =
+        v1::PullRows { variable: 2, keys: keys.repeat(2).into(), compressed: true, more_tables };
+    let rows = vec![v1::PullRows { variable: 1, keys, ..Default::default() }, pack];
     let dense = vec![v1::PullDense { variable: 3, ..Default::default() }];
     let parts = vec![v1::PullPart { epoch, rows, dense, latest: true, ..Default::default() }];
     let incarnation = job::server(1).incarnation.0;
@@ -250,9 +251,7 @@ fn client_requests(model: usize) -> Vec<Request> {
     }
     let contribute = |round| {
         // A contribution must be exact, which the gradients of an odd number of keys are.
-        let keys = job::raw_keys([3, 5, 9]);
-        let variables = job::variables(model).into_iter().flat_map(Variable::try_from);
-        let mut updates = Vec::from_iter(variables.map(|variable| job::gradient(&variable, &keys)));
+        let mut updates = job::gradients(model, &job::raw_keys([3, 5, 9]));
         for update in &mut updates {
             let body = match update.body.take() {
                 Some(Body::Rows(rows)) => Some(contribution::Body::Rows(rows)),
@@ -337,7 +336,7 @@ fn coordinator_requests() -> Vec<Request> {
         seed: 1,
         shuffled: true,
         buffer_tasks: 1,
-shape: Default::default(),
+        shape: Default::default(),
         batch_size: 1,
     };
     let name = "ps".into();

@@ -2,12 +2,11 @@
 
 use std::ops::Range;
 
-use bytes::{Bytes, BytesMut};
 use downpour_core::id::ShardId;
 use downpour_core::model::tensor_bytes::strictly_ascending;
 use downpour_core::routing::{all_on, shard_of, shards_of};
 use downpour_core::simd::instruction_set::InstructionSet;
-use downpour_proto::tensor::{KEY_BYTES, RowSelection, put_keys_at};
+use downpour_proto::tensor::RowSelection;
 
 use crate::Error;
 
@@ -208,9 +207,6 @@ pub(crate) struct Partition {
     order: Option<Vec<u32>>,
     /// Shard `s` owns the range `starts[s]..starts[s + 1]`.
     starts: Vec<u32>,
-    /// The keys in wire format, grouped by shard. One copy of all keys is cheaper than one per
-    /// shard.
-    keys: Bytes,
 }
 
 impl Partition {
@@ -226,7 +222,7 @@ impl Partition {
             ));
         }
         if let Some(starts) = arrangement.starts(keys) {
-            return Ok(Partition::with_keys(keys, None, starts));
+            return Ok(Partition { order: None, starts });
         }
         let shard_ids = shards_of(keys, arrangement.salt, arrangement.shards);
         // Counts are offset by two, so that after summing, `starts[s + 1]` is the start of shard
@@ -259,20 +255,7 @@ impl Partition {
             order
         };
         starts.remove(0);
-        Ok(Partition::with_keys(keys, Some(order), starts))
-    }
-
-    fn with_keys(keys: &[u64], order: Option<Vec<u32>>, starts: Vec<u32>) -> Self {
-        let mut bytes = BytesMut::with_capacity(keys.len() * KEY_BYTES);
-        let all = order.as_deref().map_or(RowSelection::Range(0..keys.len()), RowSelection::At);
-        put_keys_at(&mut bytes, keys, &all);
-        Partition { order, starts, keys: bytes.freeze() }
-    }
-
-    /// Returns a range of one shard's keys in wire format.
-    pub(crate) fn keys(&self, shard: ShardId, subrange: Range<usize>) -> Bytes {
-        let first = self.starts[shard.0 as usize] as usize;
-        self.keys.slice((first + subrange.start) * KEY_BYTES..(first + subrange.end) * KEY_BYTES)
+        Ok(Partition { order: Some(order), starts })
     }
 
     /// Returns true if each shard's keys are contiguous in the input.
@@ -294,7 +277,9 @@ impl Partition {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::BytesMut;
     use downpour_core::hash::mix64;
+    use downpour_proto::tensor::put_keys_at;
     use proptest::prelude::*;
 
     proptest! {
@@ -322,7 +307,11 @@ mod tests {
                     prop_assert!(here.iter().all(|&key| shard_of(key, salt, shards) == shard));
                     let raw: Vec<u8> = here.iter().flat_map(|key| key.to_le_bytes()).collect();
                     let half = here.len() / 2;
-                    prop_assert_eq!([0..half, half..here.len()].map(|subrange| partition.keys(shard, subrange)).concat(), raw);
+                    let mut sent = BytesMut::new();
+                    for part in [0..half, half..here.len()] {
+                        put_keys_at(&mut sent, &keys, &partition.on(shard).part(part));
+                    }
+                    prop_assert_eq!(sent.to_vec(), raw);
                     partitioned.extend(here);
                 }
                 prop_assert_eq!(&partitioned, &expected);

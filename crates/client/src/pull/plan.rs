@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bytes::BytesMut;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId, VariableId};
 use downpour_core::model::encoding::Encoding;
-use downpour_proto::tensor::{RowSelection, get_rows};
+use downpour_proto::pack::{TABLE_BYTES, put_table};
+use downpour_proto::tensor::{KEY_BYTES, RowSelection, get_rows, put_keys_at};
 use downpour_proto::v1;
 
 use super::TableRows;
@@ -35,6 +37,14 @@ enum Target {
 }
 
 impl Work {
+    /// Returns the index of the table and the range of the shard's keys, if the item reads rows.
+    fn rows(&self) -> Option<(usize, Range<usize>)> {
+        match self.target {
+            Target::Rows { table, start, end } => Some((table, start..end)),
+            Target::Dense { .. } => None,
+        }
+    }
+
     /// Returns true if both items read the same variable from the same shard.
     fn same_variable(&self, other: &Work) -> bool {
         let variable = |work: &Work| match work.target {
@@ -86,7 +96,7 @@ pub(crate) struct Part {
     pub(crate) work: Vec<Work>,
 }
 
-/// The keys of a pull, partitioned by shard, with tables in order of variable id.
+/// The keys of a pull, partitioned by shard, with the tables of each pack next to each other.
 #[derive(Debug)]
 pub(crate) struct Plan {
     tables: Vec<Table>,
@@ -105,6 +115,11 @@ struct Table {
 }
 
 impl Table {
+    /// Returns what the tables of a pack have in common.
+    fn format(&self) -> (usize, bool) {
+        (self.dim, self.encoding.is_compressed())
+    }
+
     /// Returns the positions of some of a shard's keys, if the keys are arranged.
     fn positions(&self, shard: ShardId, part: Range<usize>) -> Option<Range<usize>> {
         match self.partition.on(shard).part(part) {
@@ -148,6 +163,7 @@ impl Plan {
                 partition,
             });
         }
+        plan.tables.sort_by_key(Table::format);
         let shards = view.spec.shards as usize;
         let mut work =
             Vec::with_capacity(tables.iter().map(|rows| rows.keys.len().min(shards)).sum());
@@ -186,8 +202,8 @@ impl Plan {
         route: impl Fn(ShardId) -> Route,
     ) -> Vec<Message> {
         let mut all = std::mem::take(work);
-        // The protocol requires this order: by shard, tables before dense variables, then by
-        // variable id. Only the stable sort exploits long sorted runs.
+        // Requests need this order: by shard, the tables pack by pack, and then the dense variables
+        // by id. Only the stable sort exploits long sorted runs.
         all.sort();
         let mut open: BTreeMap<(ServerRef, u32), Message> = BTreeMap::new();
         let mut full = Vec::new();
@@ -211,6 +227,53 @@ impl Plan {
         full
     }
 
+    /// Splits the work of a part into its packs, and the rest, which reads dense variables.
+    fn packs<'a>(&'a self, part: &'a Part) -> (impl Iterator<Item = &'a [Work]>, &'a [Work]) {
+        let count = part.work.partition_point(|work| work.rows().is_some());
+        let (rows, dense) = part.work.split_at(count);
+        let format = move |work: &Work| work.rows().map(|(table, _)| self.tables[table].format());
+        (rows.chunk_by(move |one, next| format(one) == format(next)), dense)
+    }
+
+    /// Iterates over the tables of a pack, each with the positions of its keys in the caller's
+    /// list.
+    fn lists<'a>(
+        &'a self,
+        pack: &'a [Work],
+    ) -> impl Iterator<Item = (&'a Table, RowSelection<'a>)> {
+        pack.iter().filter_map(move |work| {
+            let (table, range) = work.rows()?;
+            let table = &self.tables[table];
+            Some((table, table.partition.on(work.shard).part(range)))
+        })
+    }
+
+    /// Encodes the request for a pack, with memory from the empty `out`.
+    fn pull_rows(
+        &self,
+        pack: &[Work],
+        tables: &[TableRows<'_>],
+        out: &mut BytesMut,
+    ) -> v1::PullRows {
+        let mut wire = v1::PullRows::default();
+        let mut start = 0;
+        for (at, (table, positions)) in self.lists(pack).enumerate() {
+            if at == 0 {
+                wire.variable = table.variable.0;
+                wire.compressed = table.encoding.is_compressed();
+            } else {
+                put_table(out, table.variable, start);
+            }
+            start += positions.len();
+        }
+        wire.more_tables = out.split().freeze();
+        for (table, positions) in self.lists(pack) {
+            put_keys_at(out, tables[table.index].keys, &positions);
+        }
+        wire.keys = out.split().freeze();
+        wire
+    }
+
     /// Builds the wire request for a message.
     pub(crate) fn request(
         &self,
@@ -219,36 +282,26 @@ impl Plan {
         tables: &[TableRows<'_>],
         dense: Option<&DenseCache>,
     ) -> v1::PullRequest {
+        let lists = message.parts.iter().flat_map(|part| &part.work).filter_map(Work::rows);
+        let bytes = lists.map(|(_, range)| TABLE_BYTES + range.len() * KEY_BYTES).sum();
+        let mut out = BytesMut::with_capacity(bytes);
         let parts = message.parts.iter().map(|part| {
             let mut wire =
                 v1::PullPart { shard: part.shard.0, epoch: part.epoch.0, ..Default::default() };
-            wire.rows.reserve_exact(part.work.len().min(self.tables.len()));
-            for work in &part.work {
-                match &work.target {
-                    Target::Rows { table, start, end } => {
-                        let table = &self.tables[*table];
-                        let rows = &tables[table.index];
-                        let keys = table.partition.keys(part.shard, *start..*end);
-                        wire.rows.push(v1::PullRows {
-                            variable: rows.variable.0,
-                            keys,
-                            compressed: table.encoding.is_compressed(),
-                        });
-                    }
-                    Target::Dense { tensor, at } => {
-                        if let Some(dense) = dense {
-                            let tensor = &dense.tensors[*tensor];
-                            let piece = &tensor.pieces[*at];
-                            let (_, blocks) = tensor.blocks(piece);
-                            wire.dense.push(v1::PullDense {
-                                variable: tensor.layout.variable.0,
-                                have_lsn: piece.have.0,
-                                compressed: tensor.encoding.is_compressed(),
-                                first_block: blocks[0],
-                                end_block: blocks[blocks.len() - 1] + 1,
-                            });
-                        }
-                    }
+            let (packs, dense_work) = self.packs(part);
+            wire.rows.extend(packs.map(|pack| self.pull_rows(pack, tables, &mut out)));
+            for work in dense_work {
+                if let (Target::Dense { tensor, at }, Some(dense)) = (work.target, dense) {
+                    let tensor = &dense.tensors[tensor];
+                    let piece = &tensor.pieces[at];
+                    let (_, blocks) = tensor.blocks(piece);
+                    wire.dense.push(v1::PullDense {
+                        variable: tensor.layout.variable.0,
+                        have_lsn: piece.have.0,
+                        compressed: tensor.encoding.is_compressed(),
+                        first_block: blocks[0],
+                        end_block: blocks[blocks.len() - 1] + 1,
+                    });
                 }
             }
             wire
@@ -268,7 +321,8 @@ impl Plan {
         dense: Option<&DenseCache>,
         wanted: &OptimizerState,
     ) -> Vec<u8> {
-        let mut marks = Vec::new();
+        let lengths = part.work.iter().map(|work| work.rows().map_or(1, |(_, range)| range.len()));
+        let mut marks = Vec::with_capacity(lengths.sum());
         for work in &part.work {
             match work.target {
                 Target::Rows { table, start, end } => {
@@ -340,30 +394,31 @@ impl Plan {
         tables: &mut [TableRows<'_>],
         dense: Option<&mut DenseCache>,
     ) -> Result<(), String> {
-        let is_rows = |work: &&Work| matches!(work.target, Target::Rows { .. });
-        let requested = part.work.iter().filter(is_rows).count();
-        if (requested, part.work.len() - requested) != (pulled.rows.len(), pulled.dense.len()) {
-            return Err("the number of tables or dense variables does not match the request".into());
+        let (packs, dense_work) = self.packs(part);
+        let packs = Vec::from_iter(packs);
+        if (packs.len(), dense_work.len()) != (pulled.rows.len(), pulled.dense.len()) {
+            return Err("the number of packs or dense variables does not match the request".into());
+        }
+        for (pack, bytes) in packs.into_iter().zip(&pulled.rows) {
+            let expected: usize = pack.iter().map(|work| work.reply_bytes).sum();
+            if bytes.len() != expected {
+                return Err(format!("rows: has {} bytes, expected {expected}", bytes.len()));
+            }
+            let mut rest = &bytes[..];
+            for ((table, positions), work) in self.lists(pack).zip(pack) {
+                let (own, later) = rest.split_at(work.reply_bytes);
+                rest = later;
+                let values = &mut *tables[table.index].values;
+                get_rows("rows", own, table.encoding, table.dim, &positions, values)
+                    .map_err(|error| error.to_string())?;
+            }
         }
         let mut no_dense = DenseCache::new(Vec::new(), 0);
         let dense = dense.unwrap_or(&mut no_dense);
-        let mut rows = pulled.rows.iter();
-        let mut blocks = pulled.dense.iter();
-        for work in &part.work {
-            match &work.target {
-                Target::Rows { table, start, end } => {
-                    let table = &self.tables[*table];
-                    let positions = table.partition.on(part.shard).part(*start..*end);
-                    let bytes = rows.next().ok_or("rows are missing")?;
-                    let values = &mut *tables[table.index].values;
-                    get_rows("rows", bytes, table.encoding, table.dim, &positions, values)
-                        .map_err(|error| error.to_string())?;
-                }
-                Target::Dense { tensor, at } => {
-                    let pulled_dense = blocks.next().ok_or("dense values are missing")?;
-                    let tensor = dense.tensors.get_mut(*tensor).ok_or("no cache")?;
-                    tensor.update(*at, Lsn(pulled.lsn), pulled_dense)?;
-                }
+        for (work, pulled_dense) in dense_work.iter().zip(&pulled.dense) {
+            if let Target::Dense { tensor, at } = work.target {
+                let tensor = dense.tensors.get_mut(tensor).ok_or("no cache")?;
+                tensor.update(at, Lsn(pulled.lsn), pulled_dense)?;
             }
         }
         Ok(())
@@ -375,13 +430,12 @@ mod tests {
     use super::*;
     use crate::control::state::tests::{server, view};
     use crate::layout::dense::Layouts;
-    use bytes::BytesMut;
     use downpour_core::id::VariableId;
     use downpour_core::model::init::Init;
     use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
     use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, Variable, VariableSpec};
     use downpour_proto::convert::validate;
-    use downpour_proto::tensor::{Keys, put_floats};
+    use downpour_proto::tensor::put_floats;
     use proptest::prelude::*;
 
     const MESSAGE_BYTES: usize = 1 << 20;
@@ -424,8 +478,10 @@ mod tests {
         let mut pulled = v1::PulledPart { lsn: 9, ..Default::default() };
         for rows in &part.rows {
             let mut out = BytesMut::new();
-            for key in Keys::trusted(&rows.keys).iter() {
-                put_floats(&mut out, &vec![value(rows.variable, key); DIM as usize]);
+            for (table, keys) in rows.pack().lists() {
+                for key in keys.iter() {
+                    put_floats(&mut out, &vec![value(table.0, key); DIM as usize]);
+                }
             }
             pulled.rows.push(out.freeze());
         }
@@ -484,6 +540,40 @@ mod tests {
             let wanted: Vec<f32> = (0..50).map(|at| (at / 8) as f32).collect();
             prop_assert_eq!(cache.values(NET).unwrap(), &wanted[..]);
         }
+    }
+
+    #[test]
+    fn tables_of_one_dimension_are_requested_as_one_pack() {
+        let mut job = job(1);
+        for (variable, dim) in job.variables.iter_mut().zip([2, 1, 2]) {
+            variable.spec.shape = Shape::Table(TableSpec::new(dim, Init::Zeros, "t"));
+        }
+        let mut values = [vec![0.0; 4], vec![0.0; 1], vec![0.0; 2]];
+        let [first, second, third] = &mut values;
+        let mut tables = [
+            TableRows { variable: VariableId(1), keys: &[9, 8], values: first },
+            TableRows { variable: VariableId(2), keys: &[7], values: second },
+            TableRows { variable: VariableId(3), keys: &[6], values: third },
+        ];
+        let (plan, mut work) = Plan::new(&job, &tables, None, false, MESSAGE_BYTES).unwrap();
+        let everywhere = |_| Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
+        let message = Plan::messages(&mut work, MESSAGE_BYTES, 1, everywhere).remove(0);
+        let request = plan.request(JobId(1), &message, &tables, None);
+        assert_eq!(validate::pull_request(&request), Ok(()));
+        let starts = |rows: &v1::PullRows| {
+            Vec::from_iter(rows.pack().starts().map(|(table, start)| (table.0, start)))
+        };
+        let packs = Vec::from_iter(request.parts[0].rows.iter().map(starts));
+        assert_eq!(packs, [vec![(2, 0)], vec![(1, 0), (3, 2)]]);
+        let tensor = |values: &[f32]| {
+            let mut out = BytesMut::new();
+            put_floats(&mut out, values);
+            out.freeze()
+        };
+        let rows = vec![tensor(&[7.0]), tensor(&[8.0, 8.5, 9.0, 9.5, 6.0, 6.5])];
+        let pulled = v1::PulledPart { rows, ..Default::default() };
+        plan.apply_part(&message.parts[0], &pulled, &mut tables, None).unwrap();
+        assert_eq!(values, [vec![9.0, 9.5, 8.0, 8.5], vec![7.0], vec![6.0, 6.5]]);
     }
 
     #[test]

@@ -66,6 +66,7 @@ pub struct StepRound {
 
 impl StepRound {
     /// Converts the gradient updates of synchronous variables into contributions to this round.
+    /// The tables of a pack are either all synchronous, or none is.
     pub(crate) fn mark(&self, updates: &mut [v1::Update]) {
         use v1::contribution::Body as Part;
         use v1::update::Body;

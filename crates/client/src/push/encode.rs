@@ -13,7 +13,7 @@ use downpour_core::model::optimizer::PushRate;
 use downpour_core::model::spec::{InvalidSpec, Shape, VariableSpec};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_proto::frame::vectored::OWN_BUFFER_BYTES;
-use downpour_proto::tensor::{KEY_BYTES, RowSelection, put_rows, put_values};
+use downpour_proto::tensor::{KEY_BYTES, put_values};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::v1::{self, update::Body};
 
@@ -23,7 +23,8 @@ use crate::layout::partition::{Arrangement, Partition};
 use crate::push::buffers::BufferPool;
 use crate::push::floats::Floats;
 use crate::push::outbox::OutPart;
-use crate::push::{DenseTensor, PushBatch, RowGradients};
+use crate::push::pack::{Pack, RowFormat};
+use crate::push::{DenseTensor, PushBatch};
 
 /// The encoding overhead of a part, excluding its tensors.
 const PART_BYTES: usize = 64;
@@ -64,8 +65,10 @@ struct PartSize {
     copied: usize,
 }
 
+/// The origin of one update of each part.
 #[derive(Debug)]
 struct Source<'a> {
+    /// The variable, or the first table of a pack.
     variable: VariableId,
     rate: PushRate,
     payload: Payload<'a>,
@@ -73,17 +76,7 @@ struct Source<'a> {
 
 #[derive(Debug)]
 enum Payload<'a> {
-    Rows {
-        rows: RowGradients<'a>,
-        /// See [`PushBatch::summaries`].
-        summaries: Option<&'a [f32]>,
-        missed_steps: u32,
-        columns: TableLayout,
-        encoding: Encoding,
-        partition: Partition,
-        /// The gradients in wire format, if each shard's rows can be sent without copying.
-        zero_copy: Option<Bytes>,
-    },
+    Rows(Pack<'a>),
     Gradients(Tensor<'a>),
     Values(Tensor<'a>),
     Assignment(BTreeMap<ShardId, v1::Assignment>),
@@ -137,35 +130,33 @@ impl<'a> Encoder<'a> {
                 zero_copy,
             })
         };
-        let mut sources =
-            Vec::with_capacity(batch.rows.len() + batch.dense.len() + batch.values.len());
-        for &rows in &batch.rows {
-            let columns = table(view, rows.variable)?;
-            check_floats("gradients", rows.gradients.len(), rows.keys.len() * columns.dim)?;
-            let partition = Partition::new(rows.keys, columns.arrangement)?;
-            let encoding = Encoding::RowGradients.when(compresses(rows.variable));
-            let wire_compatible = partition.arranged() && !encoding.is_compressed();
-            let zero_copy = rows.gradients.bytes().filter(|_| wire_compatible);
+        let mut sources = Vec::with_capacity(1 + batch.dense.len() + batch.values.len());
+        let mut packs = Vec::new();
+        let mut tables = Vec::from_iter(&batch.rows);
+        tables.sort_by_key(|rows| rows.variable);
+        for &rows in tables {
+            let TableLayout { dim, arrangement } = table(view, rows.variable)?;
+            check_floats("gradients", rows.gradients.len(), rows.keys.len() * dim)?;
+            let partition = Partition::new(rows.keys, arrangement)?;
             let summaries = batch.summaries.get(&rows.variable).copied();
             let summaries = summaries.filter(|_| may_be_stale(rows.variable));
             if let Some(summaries) = summaries {
                 check_floats("summaries", summaries.len(), rows.keys.len())?;
             }
-            let payload = Payload::Rows {
-                rows,
-                summaries,
-                missed_steps: batch.missed_steps,
-                columns,
-                encoding,
-                partition,
-                zero_copy,
-            };
-            sources.push(Source {
-                variable: rows.variable,
+            let format = RowFormat {
+                dim,
+                encoding: Encoding::RowGradients.when(compresses(rows.variable)),
                 rate: batch.rate(rows.variable),
-                payload,
-            });
+                missed_steps: summaries.map(|_| batch.missed_steps),
+                is_in_round: !may_be_stale(rows.variable),
+            };
+            Pack::with_format(&mut packs, format).add(rows, summaries, partition);
         }
+        sources.extend(packs.into_iter().map(|pack| Source {
+            variable: pack.first_table(),
+            rate: pack.format.rate,
+            payload: Payload::Rows(pack),
+        }));
         for dense in &batch.dense {
             let encoding = Encoding::DenseGradients.when(compresses(dense.variable));
             let payload = Payload::Gradients(tensor(dense, encoding)?);
@@ -193,16 +184,20 @@ impl<'a> Encoder<'a> {
         }
         sources.iter().try_for_each(|source| source.rate.validate()).map_err(InvalidSpec::from)?;
         sources.sort_unstable_by_key(|source| source.variable);
-        if let Some(pair) = sources.windows(2).find(|pair| pair[0].variable == pair[1].variable) {
-            let problem = format!("variable {} appears twice in one push", pair[0].variable);
+        let mut variables = Vec::from_iter(batch.rows.iter().map(|rows| rows.variable));
+        variables.extend(batch.dense.iter().chain(&batch.values).map(|dense| dense.variable));
+        variables.extend(batch.assignments.iter().map(|assignment| assignment.variable));
+        variables.sort_unstable();
+        if let Some(pair) = variables.windows(2).find(|pair| pair[0] == pair[1]) {
+            let problem = format!("variable {} appears twice in one push", pair[0]);
             return Err(Error::invalid("variable", problem));
         }
         let mut sizes = vec![PartSize::default(); view.spec.shards as usize];
         for (shard, size) in (0..).map(ShardId).zip(&mut sizes) {
             for source in &sources {
-                let bytes = source.bytes(shard);
-                size.total += if bytes > 0 { bytes + PART_BYTES } else { 0 };
-                size.copied += if source.is_copied() { bytes } else { 0 };
+                let PartSize { total, copied } = source.size(shard);
+                size.total += total;
+                size.copied += copied;
             }
             if size.total > 0 || batch.marked_shards.contains(&shard) {
                 size.total += PART_BYTES;
@@ -249,70 +244,31 @@ impl<'a> Encoder<'a> {
 }
 
 impl Source<'_> {
-    /// Returns true if the floats must be copied into a buffer before sending.
-    fn is_copied(&self) -> bool {
-        match &self.payload {
-            Payload::Rows { summaries: Some(_), .. } => true,
-            Payload::Rows { zero_copy, .. }
-            | Payload::Gradients(Tensor { zero_copy, .. })
-            | Payload::Values(Tensor { zero_copy, .. }) => zero_copy.is_none(),
-            Payload::Assignment(_) => false,
-        }
-    }
-
-    /// Returns the size in bytes of this variable's tensors for `shard`.
-    fn bytes(&self, shard: ShardId) -> usize {
-        match &self.payload {
-            Payload::Rows { columns, encoding, partition, summaries, .. } => {
-                let summary_bytes = summaries.map_or(0, |_| FLOAT_BYTES);
-                let row_bytes = KEY_BYTES + encoding.row_bytes(columns.dim) + summary_bytes;
-                partition.on(shard).len() * row_bytes
+    /// Returns what this source adds to the part of `shard`.
+    fn size(&self, shard: ShardId) -> PartSize {
+        let (bytes, is_copied) = match &self.payload {
+            Payload::Rows(pack) => {
+                let size = pack.size(shard);
+                let total = size.bytes + size.tables * PART_BYTES;
+                return PartSize { total, copied: size.bytes - size.shared_bytes };
             }
             Payload::Gradients(tensor) | Payload::Values(tensor) => {
                 let blocks = tensor.layout.blocks_on(shard);
-                tensor.layout.bytes_of(blocks, tensor.encoding) + blocks.len() * NUMBER_BYTES_MAX
+                let bytes = tensor.layout.bytes_of(blocks, tensor.encoding);
+                (bytes + blocks.len() * NUMBER_BYTES_MAX, tensor.zero_copy.is_none())
             }
             Payload::Assignment(parts) => {
-                parts.get(&shard).map_or(0, |part| part.keys.len() + part.values.len())
+                (parts.get(&shard).map_or(0, |part| part.keys.len() + part.values.len()), false)
             }
-        }
+        };
+        let total = if bytes > 0 { bytes + PART_BYTES } else { 0 };
+        PartSize { total, copied: if is_copied { bytes } else { 0 } }
     }
 
     fn update(&self, shard: ShardId, out: &mut BytesMut) -> Option<v1::Update> {
         let mut update = v1::Update { variable: self.variable.0, ..Default::default() };
         let body = match &self.payload {
-            Payload::Rows {
-                rows,
-                summaries,
-                missed_steps,
-                columns,
-                encoding,
-                partition,
-                zero_copy,
-            } => {
-                let positions = partition.on(shard);
-                if positions.is_empty() {
-                    return None;
-                }
-                let keys = partition.keys(shard, 0..positions.len());
-                let gradients = match (zero_copy, &positions) {
-                    (Some(zero_copy), RowSelection::Range(range)) => {
-                        let row_bytes = columns.dim * FLOAT_BYTES;
-                        zero_copy.slice(range.start * row_bytes..range.end * row_bytes)
-                    }
-                    _ => {
-                        put_rows(out, *encoding, &rows.gradients, columns.dim, &positions);
-                        out.split().freeze()
-                    }
-                };
-                if let Some(summaries) = summaries {
-                    put_rows(out, Encoding::Exact, summaries, 1, &positions);
-                    update.summaries = out.split().freeze();
-                    update.missed_steps = *missed_steps;
-                }
-                update.compressed = encoding.is_compressed();
-                Body::Rows(v1::RowGradients { keys, gradients })
-            }
+            Payload::Rows(pack) => return pack.update(shard, out),
             Payload::Gradients(tensor) => {
                 update.missed_steps = tensor.missed_steps;
                 update.compressed = tensor.encoding.is_compressed();
@@ -397,6 +353,8 @@ pub(crate) fn check_floats(field: &'static str, has: usize, needs: usize) -> Res
 mod tests {
     use super::*;
     use crate::control::state::tests::view;
+    use crate::push::RowGradients;
+    use crate::push::context::StepRound;
     use crate::push::floats::SharedFloats;
     use downpour_core::hash::salt;
     use downpour_core::model::init::Init;
@@ -407,7 +365,6 @@ mod tests {
     use downpour_core::model::tensor_bytes::floats;
     use downpour_core::routing::shard_of;
     use downpour_proto::convert::validate;
-    use downpour_proto::tensor::Keys;
     use proptest::prelude::*;
 
     const TENSOR: usize = 3200;
@@ -468,11 +425,15 @@ mod tests {
                 for update in &part.updates {
                     match update.body.as_ref().unwrap() {
                         Body::Rows(sent) => {
-                            let mut gradients = floats(&sent.gradients);
-                            for key in Keys::new("keys", &sent.keys).unwrap().iter() {
-                                prop_assert_eq!(shard_of(key, salt("t"), 2), part.shard);
-                                let gradient = [gradients.next(), gradients.next()];
-                                rows.push((update.variable, key, gradient.map(Option::unwrap)));
+                            let gradients = sent.gradients.clone().into_contiguous();
+                            let mut gradients = floats(&gradients);
+                            prop_assert_eq!(update.pack().variable_count(), 2);
+                            for (table, keys) in update.pack().lists() {
+                                for key in keys.iter() {
+                                    prop_assert_eq!(shard_of(key, salt("t"), 2), part.shard);
+                                    let gradient = [gradients.next(), gradients.next()];
+                                    rows.push((table.0, key, gradient.map(Option::unwrap)));
+                                }
                             }
                         }
                         Body::Gradients(sent) | Body::Values(sent) => {
@@ -502,6 +463,67 @@ mod tests {
             wanted.sort_by_key(|&(variable, key, _)| (variable, key));
             prop_assert_eq!(rows, wanted);
         }
+    }
+
+    /// Returns the updates of a batch to a job with one shard, and with tables of these dimensions.
+    fn updates(dims: &[u32], batch: &PushBatch<'_>) -> Vec<v1::Update> {
+        let mut job = job();
+        let table = job.variables[0].clone();
+        let variables = (1..).map(VariableId).zip(dims).map(|(id, &dim)| {
+            let shape = Shape::Table(TableSpec::new(dim, Init::Zeros, "t"));
+            Variable { id, spec: VariableSpec { shape, ..table.spec.clone() }, ..table.clone() }
+        });
+        job.variables = variables.collect();
+        job.spec.shards = 1;
+        let encoder = Encoder::new(batch, &job, &Layouts::default()).unwrap();
+        let mut parts = encoder.parts(&mut encoder.shards(), 0, &mut BufferPool::default());
+        assert_eq!(validate::updates(&parts[0].updates), Ok(()));
+        parts.remove(0).updates
+    }
+
+    #[test]
+    fn tables_share_an_update_if_their_rows_have_one_format() {
+        let dims = [2, 2, 3, 2, 2, 2, 2, 3];
+        let rows = (1..).map(VariableId).zip(dims).map(|(variable, dim)| {
+            let keys: &[u64] = if variable.0 == 1 { &[] } else { &[5] };
+            let gradients: &[f32] = &[1.0; 3];
+            RowGradients {
+                variable,
+                keys,
+                gradients: gradients[..keys.len() * dim as usize].into(),
+            }
+        });
+        let batch = PushBatch {
+            rows: rows.collect(),
+            lr_scales: [(VariableId(4), 0.5)].into(),
+            summaries: [(VariableId(5), &[0.0][..])].into(),
+            round: Some(StepRound { number: 1, variables: Arc::new([VariableId(6)].into()) }),
+            ..Default::default()
+        };
+        let tables =
+            |update: &v1::Update| Vec::from_iter(update.pack().lists().map(|(table, _)| table.0));
+        let packs = Vec::from_iter(updates(&dims, &batch).iter().map(tables));
+        assert_eq!(packs, [vec![2, 7], vec![3, 8], vec![4], vec![5], vec![6]]);
+    }
+
+    #[test]
+    fn many_shared_gradients_are_not_copied_into_their_pack() {
+        let keys = Vec::from_iter(0..(OWN_BUFFER_BYTES / FLOAT_BYTES) as u64);
+        let values = Vec::from_iter(keys.iter().map(|&key| key as f32));
+        let shared = SharedFloats::from(values.clone());
+        let few = |id| RowGradients {
+            variable: VariableId(id),
+            keys: &keys[7..8],
+            gradients: values[7..8].into(),
+        };
+        let many =
+            RowGradients { variable: VariableId(3), keys: &keys, gradients: (&shared).into() };
+        let batch = PushBatch { rows: vec![few(1), few(2), many, few(4)], ..Default::default() };
+        let updates = updates(&[1; 4], &batch);
+        let pieces = Vec::from_iter(updates[0].row_gradients().unwrap().gradients.pieces());
+        let sent = Vec::from_iter(pieces.iter().map(|piece| Vec::from_iter(floats(piece))));
+        assert_eq!(sent, [vec![7.0; 2], values.clone(), vec![7.0]]);
+        assert_eq!(pieces[1].as_ptr(), many.gradients.as_ptr().cast::<u8>());
     }
 
     #[test]

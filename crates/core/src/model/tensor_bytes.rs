@@ -58,6 +58,12 @@ pub fn keys(bytes: &[u8]) -> impl ExactSizeIterator<Item = u64> + '_ {
 /// is no early exit.
 #[must_use]
 pub fn strictly_ascending(bytes: &[u8]) -> bool {
+    count_descents(bytes) == 0
+}
+
+/// Returns the number of u64 keys in a raw tensor that are not above the key before them.
+#[must_use]
+pub fn count_descents(bytes: &[u8]) -> u64 {
     let later = bytes.get(size_of::<u64>()..).unwrap_or_default();
     InstructionSet::best().run(
         #[inline(always)]
@@ -66,7 +72,7 @@ pub fn strictly_ascending(bytes: &[u8]) -> bool {
             for (key, next) in keys(bytes).zip(keys(later)) {
                 violations += u64::from(key >= next);
             }
-            violations == 0
+            violations
         },
     )
 }

@@ -4,11 +4,10 @@
 use downpour_core::id::{Lsn, VariableId};
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
-use downpour_proto::tensor::Keys;
 use downpour_proto::{Invalid, v1};
 
 use super::{Parameters, ShardState};
-use crate::storage::record::{Change, Update};
+use crate::storage::record::{Change, List, Run};
 use crate::storage::table::{RowHints, StaleRows};
 
 /// The leads of a table take at most one byte for this many of its rows' bytes.
@@ -16,25 +15,34 @@ const ROW_BYTES_PER_LEAD_BYTE: u64 = 20;
 /// What the leads of a small table may take, on all shards together. All its rows may be frequent.
 const SMALL_TABLE_LEAD_BYTES: u64 = 4 << 20;
 
+/// Memory that all lists of a push reuse.
+#[derive(Default)]
+pub(super) struct Buffers {
+    decoded_gradients: Vec<u8>,
+    stale_weights: Vec<[u8; FLOAT_BYTES]>,
+}
+
 impl ShardState {
     /// Applies validated gradients or initial values, and returns the number of skipped elements.
-    /// `buffer` receives decoded gradients.
-    pub(super) fn apply_update(
+    pub(super) fn apply_list(
         &mut self,
-        update: &Update,
+        list: List<'_>,
         hints: &mut RowHints,
-        buffer: &mut Vec<u8>,
+        buffers: &mut Buffers,
         lsn: Lsn,
     ) -> u64 {
-        let Update { variable: id, scalars, summaries, compressed, .. } = update;
+        let Run { variable: id, step, scalars, .. } = list.run;
+        let compressed = list.update.compressed;
         let state = &mut self.variables[id.0 as usize - 1];
-        let corrects = state.variable.spec.optimizer.corrects_staleness();
-        let skipped = match (&mut state.parameters, &update.change) {
-            (Parameters::Table(table), Change::Rows { keys, gradients }) => {
-                let keys = Keys::trusted(keys);
-                let encoding = Encoding::RowGradients.when(*compressed);
-                let gradients = encoding.decoded(gradients, table.dim(), buffer);
-                if summaries.is_empty() || !corrects {
+        let corrects = || state.variable.spec.optimizer.corrects_staleness();
+        let skipped = match (&mut state.parameters, &list.update.change) {
+            (Parameters::Table(table), Change::Rows { .. }) => {
+                let keys = list.keys;
+                let summaries = list.summaries();
+                let encoding = Encoding::RowGradients.when(compressed);
+                let gradients =
+                    encoding.decoded(list.values, table.dim(), &mut buffers.decoded_gradients);
+                if summaries.is_empty() || !corrects() {
                     self.averaging.note_plain_update(*id, keys.iter());
                     table.push(keys, hints, gradients, scalars, lsn)
                 } else {
@@ -43,16 +51,17 @@ impl ShardState {
                     let rows = StaleRows {
                         gradients,
                         summaries,
-                        pulled_as: Encoding::Weights.when(*compressed),
+                        pulled_as: Encoding::Weights.when(compressed),
                         averager: self.averaging.update(*id, scalars.missed_steps),
                         lead_bytes_max: share.max(least),
+                        buffer: &mut buffers.stale_weights,
                     };
                     table.push_stale(keys, hints, rows, scalars, lsn)
                 }
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {
-                let encoding = Encoding::DenseGradients.when(*compressed);
-                let is_stale = corrects && scalars.missed_steps > 0;
+                let encoding = Encoding::DenseGradients.when(compressed);
+                let is_stale = corrects() && scalars.missed_steps > 0;
                 if !is_stale {
                     let numbers = blocks.numbers.iter().copied().map(u64::from);
                     self.averaging.note_plain_update(*id, numbers);
@@ -66,7 +75,7 @@ impl ShardState {
             }
             _ => return 0,
         };
-        state.steps = update.step;
+        state.steps = *step;
         skipped
     }
 

@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use downpour_core::id::{SessionId, VariableId};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::simd::prefetch::Prefetcher;
-use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
+use downpour_proto::tensor::put_floats;
 use downpour_proto::v1;
 
 use super::{Parameters, ShardState};
@@ -31,14 +31,15 @@ impl ShardState {
     ) -> Option<v1::PulledState> {
         let wanted = part.state.as_ref()?;
         let mut marks = &wanted.marks[..];
-        let mut steps = Vec::with_capacity(part.rows.len() + part.dense.len());
+        let tables: usize = part.rows.iter().map(|rows| rows.pack().variable_count()).sum();
+        let mut steps = Vec::with_capacity(tables + part.dense.len());
         let mut rows = Vec::with_capacity(marks.len().min(ROWS_MAX));
         let mut floats = 0;
-        for v1::PullRows { variable, keys, .. } in &part.rows {
-            let variable = self.variable(VariableId(*variable))?;
+        for (id, keys) in part.rows.iter().flat_map(|rows| rows.pack().lists()) {
+            let variable = self.variable(id)?;
             let Parameters::Table(table) = &variable.parameters else { return None };
             steps.push(variable.steps);
-            let keys = Keys::trusted(keys).iter().zip(marks.split_off(..keys.len() / KEY_BYTES)?);
+            let keys = keys.iter().zip(marks.split_off(..keys.len())?);
             for (key, _) in keys.filter(|(_, mark)| **mark != 0).take(ROWS_MAX + 1 - rows.len()) {
                 let words = table.words(key);
                 // Fetching all rows before the first is copied overlaps their cache misses.

@@ -1,15 +1,16 @@
 //! Resolves a push on the primary into a self-contained record (docs/internals/protocol.md 2.3).
 
+use std::collections::BTreeMap;
+
 use downpour_core::id::VariableId;
 use downpour_core::model::item_set;
 use downpour_core::model::optimizer::StepScalars;
-use downpour_core::model::tensor_bytes::FLOAT_BYTES;
+use downpour_core::model::spec::Variable;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
-use downpour_proto::tensor::{KEY_BYTES, Keys};
 
 use super::{FiniteCheck, RejectedNewKeys, ShardState, is_bounded};
-use crate::storage::record::{Change, Push, ReadVersion, Update};
-use crate::storage::table::{Admission, Table, remove_items};
+use crate::storage::record::{Change, List, Push, ReadVersion, Run, Update};
+use crate::storage::table::{Admission, Table};
 
 /// Maximum advance of the shard's clock per push. A shard that has been idle for longer catches up
 /// over several pushes, and a push with an implausible clock cannot run every learning rate
@@ -58,27 +59,23 @@ impl ShardState {
         }
         push.clock = push.clock.min(self.clock.saturating_add(CLOCK_JUMP_MAX));
         let clock = self.clock.max(push.clock);
-        push.updates
-            .retain(|update| !(update.change.is_gradient() && self.is_frozen(update.variable)));
+        let frozen = push.lists().filter(|&list| self.is_ignored(list));
+        let frozen = frozen.map(|list| (list.variable(), Vec::from_iter(0..list.keys.len())));
+        let frozen = BTreeMap::from_iter(frozen);
+        push.remove_rows(&frozen);
+        if let Some(Rejection { reason, variable }) = self.rejection(&push) {
+            return rejected(push, reason, variable);
+        }
         for update in &mut push.updates {
-            let variable = update.variable;
-            if let Err(reason) = self.check(update, FiniteCheck::Required) {
-                return rejected(push, reason, variable);
-            }
             // A contribution takes its optimizer step when the round ends.
-            if let Some(variable) = self.variable(update.variable)
-                && !matches!(update.change, Change::Contribution { .. } | Change::Assignment(_))
-            {
-                update.step = variable.steps.saturating_add(1);
-                let scalars = variable.variable.scalars(update.step, clock, update.rate);
-                let optimizer = variable.variable.spec.optimizer;
-                let missed_steps =
-                    optimizer.counted_missed_steps(update.step, update.scalars.missed_steps);
-                update.scalars = StepScalars { missed_steps, ..scalars };
+            if !matches!(update.change, Change::Contribution { .. } | Change::Assignment(_)) {
+                self.resolve_steps(update, clock);
             }
         }
         if self.has_bounded_table {
-            push.updates.retain_mut(|update| self.drop_refused_items(update));
+            let refused =
+                BTreeMap::from_iter(push.lists().filter_map(|list| self.refused_items(list)));
+            push.remove_rows(&refused);
         }
         let late = self.drop_late(&mut push);
         if let Some(variable) = self.oversized_contribution(&push) {
@@ -87,6 +84,47 @@ impl ShardState {
         let rejected_keys = self.admit(&mut push, headroom, freed);
         push.rejection = late.or(push.rejection);
         (push, rejected_keys)
+    }
+
+    /// Returns true for the gradients of a frozen variable.
+    fn is_ignored(&self, list: List<'_>) -> bool {
+        list.is_gradient() && self.is_frozen(list.variable())
+    }
+
+    /// Returns the reason to reject a push entirely, if it has one.
+    fn rejection(&self, push: &Push) -> Option<Rejection> {
+        let updates = push.updates.iter();
+        let rejections =
+            updates.filter_map(|update| self.check(update, FiniteCheck::Required).err());
+        rejections.min_by_key(|rejection| rejection.variable)
+    }
+
+    /// Gives each variable of a valid update its step count and scalars.
+    fn resolve_steps(&self, update: &mut Update, clock: u64) {
+        let mut previous: Option<(&Variable, Run)> = None;
+        for run in &mut update.runs {
+            let Some(state) = self.variable(run.variable) else { continue };
+            let variable = &*state.variable;
+            let optimizer = &variable.spec.optimizer;
+            run.step = state.steps.saturating_add(1);
+            // Most tables of a pack are trained alike, so they share their schedule and powers.
+            if let Some((other, other_run)) = previous
+                && other_run.step == run.step
+                && other.spec.optimizer == *optimizer
+                && other.history.schedule_start == variable.history.schedule_start
+            {
+                run.scalars = other_run.scalars;
+                continue;
+            }
+            let scalars = variable.scalars(run.step, clock, update.rate);
+            run.scalars = StepScalars {
+                // This turns -0 into 0, which is what the backups would receive.
+                learning_rate: scalars.learning_rate + 0.0,
+                missed_steps: optimizer.counted_missed_steps(run.step, run.scalars.missed_steps),
+                ..scalars
+            };
+            previous = Some((variable, *run));
+        }
     }
 
     /// Returns the table that an item set belongs to, if that is frozen and has a limit.
@@ -100,51 +138,55 @@ impl ShardState {
         self.table(owner.id).filter(|_| owner.spec.optimizer.frozen && is_bounded(owner))
     }
 
-    /// Keeps an item set within the rows of a frozen table. Returns false if no item is left.
-    fn drop_refused_items(&self, update: &mut Update) -> bool {
-        let owner =
-            self.bounded_frozen_owner(update.variable).filter(|_| update.change.is_gradient());
-        let Some((owner, (keys, _))) = owner.zip(update.change.rows()) else { return true };
+    /// For an item set that must stay within the rows of a frozen table, returns the positions of
+    /// the items that the table lacks.
+    fn refused_items(&self, list: List<'_>) -> Option<(VariableId, Vec<usize>)> {
+        let id = list.variable();
+        let is_observed = list.is_gradient() && self.table(id).is_some();
+        let owner = self.bounded_frozen_owner(id).filter(|_| is_observed)?;
         let is_refused = |(at, key)| owner.words(key).is_none().then_some(at);
-        let refused = Vec::from_iter(Keys::trusted(keys).iter().enumerate().filter_map(is_refused));
-        remove_rows(update, &refused)
+        Some((id, list.keys.iter().enumerate().filter_map(is_refused).collect()))
+    }
+
+    /// Returns the rows that a push has for tables that count keys before they admit them.
+    pub(crate) fn lists_with_admission<'a>(&self, push: &'a Push) -> Vec<List<'a>> {
+        push.sorted_lists(|list| {
+            self.table(list.variable()).is_some_and(Table::admits)
+                && list.update.change.rows().is_some()
+        })
     }
 
     /// Returns true if a push would fit into `headroom` even if all its keys were new.
     pub(crate) fn surely_fits(&self, push: &Push, headroom: u64) -> bool {
-        let max_cost = |update: &Update| match (self.table(update.variable), update.change.rows()) {
-            (Some(table), Some((keys, _))) => Keys::trusted(keys).len() as u64 * table.row_cost(),
-            _ => 0,
+        let max_cost = |list: List<'_>| {
+            self.table(list.variable()).map_or(0, |table| list.keys.len() as u64 * table.row_cost())
         };
-        headroom == u64::MAX || push.updates.iter().map(max_cost).sum::<u64>() <= headroom
+        headroom == u64::MAX || push.lists().map(max_cost).sum::<u64>() <= headroom
     }
 
-    /// If the new rows of a push exceed `headroom`, returns its valid updates of tables that evict,
+    /// If the new rows of a valid push exceed `headroom`, returns its lists of tables that evict,
     /// each with its number of new rows.
-    pub(crate) fn rows_to_evict<'a>(
-        &self,
-        push: &'a Push,
-        headroom: u64,
-    ) -> Vec<(&'a Update, u64)> {
-        let evicting = |update: &Update| self.table(update.variable).filter(|table| table.evicts());
-        let is_valid = |update: &Update| self.check(update, FiniteCheck::Required).is_ok();
+    pub(crate) fn rows_to_evict<'a>(&self, push: &'a Push, headroom: u64) -> Vec<(List<'a>, u64)> {
+        let evicting = |id: VariableId| self.table(id).filter(|table| table.evicts());
         if self.surely_fits(push, headroom)
-            || !push.updates.iter().any(|update| evicting(update).is_some())
+            || !push.variables().any(|id| evicting(id).is_some())
             || push.rejection.is_some()
-            || !push.updates.iter().all(is_valid)
+            || self.rejection(push).is_some()
         {
             return Vec::new();
         }
-        let is_ignored =
-            |update: &Update| update.change.is_gradient() && self.is_frozen(update.variable);
-        let updates = push.updates.iter().filter(|update| !is_ignored(update));
-        let growth = Vec::from_iter(
-            updates.map(|update| (update, self.growth(update.variable, &update.change))),
-        );
+        let growth = |list: List<'a>| {
+            let table = self.table(list.variable())?;
+            Some((list, table.growth(list.keys, admission(list))))
+        };
+        let lists = push.sorted_lists(|list| !self.is_ignored(list));
+        let growth = Vec::from_iter(lists.into_iter().filter_map(growth));
         if growth.iter().map(|(_, bytes)| bytes).sum::<u64>() <= headroom {
             return Vec::new();
         }
-        let rows = |(update, bytes): (_, u64)| Some((update, bytes / evicting(update)?.row_cost()));
+        let rows = |(list, bytes): (List<'a>, u64)| {
+            Some((list, bytes / evicting(list.variable())?.row_cost()))
+        };
         growth.into_iter().filter_map(rows).collect()
     }
 
@@ -159,39 +201,27 @@ impl ShardState {
             return None;
         }
         let mut rejected_keys: Option<RejectedNewKeys> = None;
-        push.updates.retain_mut(|update| {
-            let variable = update.variable;
-            let admission = admission(&update.change);
-            let (Some(table), Some((keys, _))) = (self.table(variable), update.change.rows())
-            else {
-                return true;
-            };
+        let mut refused = BTreeMap::new();
+        for list in push.sorted_lists(|_| true) {
+            let variable = list.variable();
+            let Some(table) = self.table(variable) else { continue };
             let freed = freed.iter().find(|(id, _)| *id == variable).map_or(0, |(_, bytes)| *bytes);
             let mut room = headroom.saturating_add(freed);
-            let rejected = table.fit_new_keys(Keys::trusted(keys), admission, &mut room);
+            let rejected = table.fit_new_keys(list.keys, admission(list), &mut room);
             headroom = headroom.min(room);
-            let Some(&first) = rejected.first() else { return true };
-            let first = Keys::trusted(keys).get(first).unwrap_or_default();
+            let Some(&first) = rejected.first() else { continue };
+            let first = list.keys.get(first).unwrap_or_default();
             let sum =
                 rejected_keys.get_or_insert(RejectedNewKeys { keys: 0, first: (variable, first) });
             sum.keys += rejected.len() as u64;
-            remove_rows(update, &rejected)
-        });
+            refused.insert(variable, rejected);
+        }
+        push.remove_rows(&refused);
         push.rejection = rejected_keys.map(|RejectedNewKeys { first: (variable, _), .. }| {
             Rejection { reason: RejectionReason::MemoryLimit, variable }
         });
         rejected_keys
     }
-}
-
-/// Removes the rows at the ascending `positions`. Returns false if no row is left.
-fn remove_rows(update: &mut Update, positions: &[usize]) -> bool {
-    let Some((keys, rows)) = update.change.rows_mut() else { return true };
-    // There is one row per key, because the lengths were checked.
-    *rows = remove_items(rows, rows.len() / (keys.len() / KEY_BYTES).max(1), positions);
-    *keys = remove_items(keys, KEY_BYTES, positions);
-    update.summaries = remove_items(&update.summaries, FLOAT_BYTES, positions);
-    !keys.is_empty()
 }
 
 /// Rejects a push entirely. It consumes its sequence number and applies nothing.
@@ -204,6 +234,6 @@ fn rejected(
     (Push { rejection, updates: Vec::new(), ..push }, None)
 }
 
-pub(super) fn admission(change: &Change) -> Admission {
-    if change.is_gradient() { Admission::Counted } else { Admission::Always }
+fn admission(list: List<'_>) -> Admission {
+    if list.is_gradient() { Admission::Counted } else { Admission::Always }
 }

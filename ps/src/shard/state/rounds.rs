@@ -11,13 +11,12 @@ use downpour_proto::convert::validate::UPDATES_MAX;
 use downpour_proto::tensor::Keys;
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 
-use super::resolve::admission;
 use super::{
     ApplyError, ApplyStats, FiniteCheck, Parameters, ShardState, UninitializedBlocks, VariableState,
 };
 use crate::storage::record::{Blocks, Change, EndRound, Push, RoundStep, Update};
-use crate::storage::rounds::{Contribution, GradientSum, cost};
-use crate::storage::table::RowHints;
+use crate::storage::rounds::{Contribution, GradientSum, cost, update_cost};
+use crate::storage::table::{Admission, RowHints};
 
 /// Maximum bytes of all sessions' contributions to a round on one shard. Pushes beyond this limit
 /// are rejected.
@@ -52,10 +51,10 @@ impl ShardState {
             updates.map(|(variable, change)| self.growth(*variable, change)).sum();
     }
 
-    /// Returns the bytes of the rows that a change would create.
-    pub(super) fn growth(&self, variable: VariableId, change: &Change) -> u64 {
+    /// Returns the bytes of the rows that a buffered contribution would create.
+    fn growth(&self, variable: VariableId, change: &Change) -> u64 {
         let rows = self.table(variable).zip(change.rows());
-        rows.map_or(0, |(table, (keys, _))| table.growth(Keys::trusted(keys), admission(change)))
+        rows.map_or(0, |(table, (keys, _))| table.growth(Keys::trusted(keys), Admission::Counted))
     }
 
     /// Returns the first contributed variable if the push would exceed the shard's contribution
@@ -64,10 +63,10 @@ impl ShardState {
     /// session has contributed.
     pub(super) fn oversized_contribution(&self, push: &Push) -> Option<VariableId> {
         let contributes = |update: &&Update| matches!(update.change, Change::Contribution { .. });
-        let first = push.updates.iter().find(contributes)?.variable;
-        let costs = push.updates.iter().filter(contributes).map(|update| cost(&update.change));
-        let (bytes, count) =
-            costs.fold((0usize, 0usize), |(sum, count), one| (sum + one, count + 1));
+        let first = push.updates.iter().find(contributes)?.variable();
+        let contributions = || push.updates.iter().filter(contributes);
+        let bytes: usize = contributions().map(update_cost).sum();
+        let count: usize = contributions().map(|update| update.runs.len()).sum();
         let buffered = &self.contributions;
         let (session_bytes, session_count) = buffered.session_usage(push.session);
         let too_much = session_bytes + bytes > CONTRIBUTION_BYTES_MAX
@@ -87,7 +86,7 @@ impl ShardState {
             let Change::Contribution { round, .. } = update.change else { return true };
             let over = round <= last || self.contributions.is_over(session, round);
             if over && late.is_none() {
-                late = Some(update.variable);
+                late = Some(update.variable());
             }
             !over
         });

@@ -3,6 +3,7 @@ use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{LrDecay, OptimizerSpec, Schedule, Sgd};
 use downpour_core::model::spec::{TableSpec, VariableSpec};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
+use downpour_core::protocol::dedup::RejectionReason;
 use downpour_proto::tensor::put_values;
 use downpour_proto::v1;
 
@@ -45,7 +46,7 @@ fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Opti
     let push =
         Push { session, sequence, clock, rejection: None, updates: vec![update], step: None };
     let (push, _) = state.resolve(push, u64::MAX);
-    let learning_rate = push.updates.first().map(|update| update.scalars.learning_rate);
+    let learning_rate = push.updates.first().map(|update| update.runs[0].scalars.learning_rate);
     log(state, Body::Push(push));
     learning_rate
 }
@@ -113,7 +114,8 @@ fn compressed_gradients_are_checked_and_add_up_exactly() {
     let push = |sequence, gradient: &[f32]| {
         let mut gradients = BytesMut::new();
         put_values(&mut gradients, Encoding::RowGradients, gradient, gradient.len());
-        let rows = v1::RowGradients { keys: key.to_vec().into(), gradients: gradients.freeze() };
+        let rows =
+            v1::RowGradients { keys: key.to_vec().into(), gradients: gradients.freeze().into() };
         let body = Some(v1::update::Body::Rows(rows));
         let update = v1::Update { variable: id.0, body, compressed: true, ..Default::default() };
         let updates = vec![Update::unresolved(update).expect("a body")];
@@ -238,7 +240,7 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
             let updates: Vec<Update> = updates.collect();
             let wanted = updates.iter().filter_map(|one| {
                 Some((
-                    one.variable,
+                    one.variable(),
                     Keys::trusted(one.change.rows()?.0),
                     Encoding::Weights.when(one.compressed),
                 ))

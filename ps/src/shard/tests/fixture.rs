@@ -19,7 +19,7 @@ use crate::shard::{
     Batch, BatchCapacity, CommitStatus, Contact, IncomingBatch, PushContext, PushOutcome, Role,
     Shard, Ticket,
 };
-use crate::storage::record::{Blocks, Change, Push, Record, Update};
+use crate::storage::record::{Blocks, Change, Push, Record, Run, Update};
 
 /// A table that counts pushes: zero init, SGD with a learning rate of −1, and gradients of 1
 /// (docs/internals/protocol.md 10).
@@ -163,13 +163,11 @@ pub(crate) fn update(variable: VariableId, change: Change) -> Update {
     let scalars =
         StepScalars { learning_rate: 0.0, beta1_power: 0.0, beta2_power: 0.0, missed_steps: 0 };
     Update {
-        variable,
+        runs: vec![Run { variable, start: 0, step: 0, scalars }],
         change,
         compressed: false,
         summaries: Default::default(),
         rate: Default::default(),
-        step: 0,
-        scalars,
     }
 }
 
@@ -198,7 +196,7 @@ pub(crate) fn stale(mut update: Update, missed_steps: u32) -> Update {
     if let Change::Rows { keys, .. } = &update.change {
         update.summaries = raw_floats(vec![f32::NAN; keys.len() / size_of::<u64>()]);
     }
-    update.scalars.missed_steps = missed_steps;
+    update.runs.iter_mut().for_each(|run| run.scalars.missed_steps = missed_steps);
     update
 }
 

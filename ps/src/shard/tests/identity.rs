@@ -57,8 +57,8 @@ fn an_update() -> impl Strategy<Value = Update> {
 fn a_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         10 => (1u64..9, proptest::collection::vec(an_update(), 0..4)).prop_map(|(session, mut updates)| {
-            updates.sort_by_key(|update| update.variable);
-            updates.dedup_by_key(|update| update.variable);
+            updates.sort_by_key(Update::variable);
+            updates.dedup_by_key(|update| update.variable());
             Step::Push { session, updates }
         }),
         3 => Just(Step::Replicate),
@@ -125,8 +125,8 @@ proptest! {
     fn logged_records_round_trip_through_proto(updates in proptest::collection::vec(an_update(), 1..4)) {
         let [mut primary, _] = cluster();
         let mut updates = updates;
-        updates.sort_by_key(|update| update.variable);
-        updates.dedup_by_key(|update| update.variable);
+        updates.sort_by_key(Update::variable);
+        updates.dedup_by_key(|update| update.variable());
         fixture::push(&mut primary, push_of(SESSION, 1, updates));
         let batch = primary.batch(server(2), BatchCapacity::EmptyMessage(usize::MAX)).expect("something to send");
         for record in batch.records {

@@ -315,7 +315,7 @@ fn counters_at_their_maximum_do_not_overflow() {
         }
     });
     let mut state = state.expect("the snapshot is valid");
-    assert_eq!(state.resolve(counting(1, &[1]), u64::MAX).0.updates[0].step, u64::MAX);
+    assert_eq!(state.resolve(counting(1, &[1]), u64::MAX).0.updates[0].runs[0].step, u64::MAX);
     let last = state.last();
     let body = crate::storage::record::Body::RolledBack;
     let record = crate::storage::record::Record { lsn: last, previous: last, body };

@@ -24,6 +24,8 @@ pub(crate) struct RowHints {
     /// The hints for all key lists of at most [`HINTED_KEYS_MAX`] keys, concatenated.
     rows: Vec<u32>,
     taken: usize,
+    /// Whether the rows of further lists did not fit into the cache.
+    is_partial: bool,
     /// Precomputed samples for the keys that appear to be new.
     samples: NormalSamples,
 }
@@ -74,13 +76,18 @@ impl RowHints {
                 || lookup_hints(wanted, rows),
             );
         }
-        let (found, new) = found_and_new(&rows);
-        for at in found {
-            let (table, _) = wanted[at];
+        let prefetch = |table: &Table, row| {
             let floats =
                 if access == Access::Pull { table.settings.dim } else { table.arena.width() };
-            table.arena.prefetch_row(rows[at], floats);
+            table.arena.prefetch_row(row, floats);
+        };
+        let is_partial = bytes > PREFETCH_BYTES_MAX && !rows.is_empty();
+        if !rows.contains(&NONE) {
+            wanted.iter().zip(&rows).for_each(|(&(table, _), &row)| prefetch(table, row));
+            return RowHints { rows, is_partial, ..RowHints::default() };
         }
+        let (found, new) = found_and_new(&rows);
+        found.into_iter().for_each(|at| prefetch(wanted[at].0, rows[at]));
         if access == Access::Push {
             let mut rows = rows.iter();
             for (table, keys) in lists {
@@ -93,7 +100,12 @@ impl RowHints {
         let samples = Initializer::presample(
             new.map(|(table, key)| (&table.settings.initializer, key, table.settings.dim)),
         );
-        RowHints { rows, taken: 0, samples }
+        RowHints { rows, taken: 0, is_partial, samples }
+    }
+
+    /// Returns true if all hints were taken, and the remaining lists need new ones.
+    pub(crate) fn have_run_out(&self) -> bool {
+        self.is_partial && self.taken >= self.rows.len()
     }
 
     /// Returns the hints for the next key list, if it has any.
@@ -174,7 +186,9 @@ mod tests {
         let raw = raw_keys(0..50);
         let keys = Keys::trusted(&raw);
         let mut hints = RowHints::compute(std::iter::repeat_n((&table, keys), 1_000), Access::Pull);
+        assert!(!hints.have_run_out());
         let hinted = (0..1_000).filter(|_| hints.take(keys).is_some()).count();
+        assert!(hints.have_run_out());
         assert_eq!(hinted, PREFETCH_BYTES_MAX / (50 * table.arena.row_bytes()));
     }
 

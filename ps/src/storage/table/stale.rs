@@ -20,6 +20,8 @@ pub(crate) struct StaleRows<'a> {
     pub(crate) pulled_as: Encoding,
     pub(crate) averager: Averager<'a>,
     pub(crate) lead_bytes_max: u64,
+    /// Scratch space for the weights of one row.
+    pub(crate) buffer: &'a mut Vec<[u8; FLOAT_BYTES]>,
 }
 
 impl Table {
@@ -48,8 +50,14 @@ impl Table {
         scalars: &StepScalars,
         lsn: Lsn,
     ) -> u64 {
-        let StaleRows { mut gradients, mut summaries, pulled_as, mut averager, lead_bytes_max } =
-            stale;
+        let StaleRows {
+            mut gradients,
+            mut summaries,
+            pulled_as,
+            mut averager,
+            lead_bytes_max,
+            buffer,
+        } = stale;
         self.written = true;
         let row_bytes = self.settings.dim * FLOAT_BYTES;
         let admitted;
@@ -69,7 +77,6 @@ impl Table {
         let seed = self.rounding_seed(lsn);
         let missed_steps = scalars.missed_steps;
         let mut inputs = keys.iter().zip(gradients.chunks(row_bytes).zip(floats(summaries)));
-        let mut before = Vec::new();
         let mut missed = [0; N];
         let mut numbers = [NONE; N];
         let mut skipped = 0;
@@ -109,9 +116,7 @@ impl Table {
                             stored,
                             bytes_max,
                             #[inline(always)]
-                            |weights| {
-                                update.apply_stale((weights, state), gradient, row, &mut before)
-                            },
+                            |weights| update.apply_stale((weights, state), gradient, row, buffer),
                         )
                     },
                 )

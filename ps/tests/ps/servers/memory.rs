@@ -181,7 +181,7 @@ impl Client {
         let rows = vec![v1::PullRows {
             variable: 1,
             keys: key.to_le_bytes().to_vec().into(),
-            compressed: false,
+            ..Default::default()
         }];
         let part = v1::PullPart { shard: 0, epoch: 1, rows, ..Default::default() };
         let request = v1::PullRequest {

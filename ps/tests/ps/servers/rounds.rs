@@ -131,7 +131,7 @@ impl Rounds {
             latest: false,
             shard: 1,
             epoch: self.epoch(1),
-            rows: vec![v1::PullRows { variable: 1, keys, compressed: false }],
+            rows: vec![v1::PullRows { variable: 1, keys, ..Default::default() }],
             dense: Vec::new(),
         };
         let incarnation = self.server_ref(1).incarnation;

@@ -7,7 +7,8 @@ use downpour_core::model::spec::{Shape, dense_blocks_on};
 use downpour_core::model::tensor_bytes::{all_finite, floats};
 use downpour_core::protocol::dedup::{DedupVerdict, Rejection, RejectionReason};
 use downpour_proto::convert::validate;
-use downpour_proto::tensor::{Keys, put_floats};
+use downpour_proto::pack::Pack;
+use downpour_proto::tensor::put_floats;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_server::Shard;
 use downpour_proto::v1::*;
@@ -206,17 +207,22 @@ fn handle_part(
 
 fn rejection(state: &State, update: &Update) -> Option<Rejection> {
     let reject = |reason| Some(Rejection { reason, variable: VariableId(update.variable) });
-    if state.spec(update.variable).is_none() {
+    if update.pack().starts().any(|(variable, _)| state.spec(variable.0).is_none()) {
         return reject(RejectionReason::UnknownVariable);
     }
     let tensor = match update.body.as_ref()? {
-        update::Body::Rows(rows) => rows.gradients.clone(),
+        update::Body::Rows(rows) => rows.gradients.clone().into_contiguous(),
         update::Body::Gradients(dense) | update::Body::Values(dense) => {
             dense.values.clone().into_contiguous()
         }
         update::Body::Contribution(_) | update::Body::Assignment(_) => return None,
     };
     if all_finite(&tensor) { None } else { reject(RejectionReason::NotFinite) }
+}
+
+/// Iterates over the keys of a pack, each with its table.
+fn table_keys(pack: Pack<'_>) -> impl Iterator<Item = (u32, u64)> {
+    pack.lists().flat_map(|(table, keys)| keys.iter().map(move |key| (table.0, key)))
 }
 
 fn apply(state: &mut State, shard: u32, update: &Update) {
@@ -226,11 +232,9 @@ fn apply(state: &mut State, shard: u32, update: &Update) {
     match (update.body.as_ref(), &spec.shape) {
         (Some(update::Body::Rows(rows)), Shape::Table(table)) => {
             let dim = table.dim as usize;
-            let gradients: Vec<f32> = floats(&rows.gradients).collect();
-            let keys = Keys::trusted(&rows.keys);
-            for (key, gradient) in keys.iter().zip(gradients.chunks_exact(dim)) {
-                let row =
-                    shard.rows.entry((update.variable, key)).or_insert_with(|| vec![0.0; dim]);
+            let gradients: Vec<f32> = floats(&rows.gradients.clone().into_contiguous()).collect();
+            for (key, gradient) in table_keys(update.pack()).zip(gradients.chunks_exact(dim)) {
+                let row = shard.rows.entry(key).or_insert_with(|| vec![0.0; dim]);
                 row.iter_mut().zip(gradient).for_each(|(value, g)| *value += g);
             }
         }
@@ -265,9 +269,9 @@ fn pull(state: &mut State, part: &PullPart) -> PulledPart {
         };
         let mut out = bytes::BytesMut::new();
         let shard = &state.shards[part.shard as usize];
-        for key in Keys::trusted(&rows.keys).iter() {
+        for key in table_keys(rows.pack()) {
             let zeros = vec![0.0; table.dim as usize];
-            put_floats(&mut out, shard.rows.get(&(rows.variable, key)).unwrap_or(&zeros));
+            put_floats(&mut out, shard.rows.get(&key).unwrap_or(&zeros));
         }
         pulled.rows.push(out.freeze());
     }
