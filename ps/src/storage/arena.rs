@@ -13,8 +13,11 @@ use crate::storage::pool::{self, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
 pub(crate) const HEADER_WORDS: usize = 4;
 
 const WORD_BYTES: usize = size_of::<u32>();
-/// With small slabs, each size is used this many times as often.
-const SMALL_SLABS_SLOWDOWN: usize = 32;
+/// The numbers of single pages and of medium slabs that precede the large ones. A new medium or
+/// large slab thus adds less than half to the memory of a table.
+const SLAB_COUNTS: (usize, usize) = (32, 16);
+/// The same for an arena with [small slabs](Arena::has_small_slabs).
+const SMALL_SLAB_COUNTS: (usize, usize) = (256, 224);
 
 /// Stores rows, each a header and a fixed number of floats, in slabs. Growing adds a slab, and
 /// copies rows only while they take less than a page.
@@ -50,7 +53,7 @@ struct RowSlab {
 impl Arena {
     /// Creates an arena for rows of `width` floats.
     pub(crate) fn new(width: usize) -> Self {
-        let capacity = capacity(slab_bytes(usize::MAX, width), width);
+        let capacity = capacity(slab_bytes(usize::MAX, SLAB_COUNTS, width), width);
         Arena {
             width,
             slabs: Vec::new(),
@@ -106,12 +109,12 @@ impl Arena {
     fn grow(&mut self) {
         let outgrown = self.slabs.pop_if(|rows| rows.slab.bytes() < PAGE_BYTES);
         let small_bytes = (self.len + 1 + self.len / 4) * self.row_bytes();
-        let slowdown = if self.has_small_slabs { SMALL_SLABS_SLOWDOWN } else { 1 };
+        let counts = if self.has_small_slabs { SMALL_SLAB_COUNTS } else { SLAB_COUNTS };
         self.bytes -= self.spare.as_ref().map_or(0, Slab::bytes);
         let mut slab = match self.spare.take() {
             Some(spare) => spare,
             None if self.slabs.is_empty() && small_bytes < PAGE_BYTES => Slab::small(small_bytes),
-            None => Slab::new(slab_bytes(self.slabs.len() / slowdown, self.width)),
+            None => Slab::new(slab_bytes(self.slabs.len(), counts, self.width)),
         };
         self.bytes += slab.bytes();
         let mut len = 0;
@@ -280,14 +283,13 @@ fn put_u64(words: &mut [u32], value: u64) {
     words[..2].copy_from_slice(&[value as u32, (value >> 32) as u32]);
 }
 
-/// Returns the size in bytes of slab number `at` for rows of `width` floats. The first eight slabs
-/// are single pages, the next seven are medium, and the rest are large. A slab always holds at
-/// least eight rows, so that wide rows waste little space.
-fn slab_bytes(at: usize, width: usize) -> usize {
+/// Returns the size in bytes of slab number `at` for rows of `width` floats. A slab always holds
+/// at least eight rows, so that wide rows waste little space.
+fn slab_bytes(at: usize, (pages, medium): (usize, usize), width: usize) -> usize {
     let row = (HEADER_WORDS + width) * WORD_BYTES;
     let bytes = match at {
-        0..8 => PAGE_BYTES,
-        8..15 => MEDIUM_BYTES,
+        _ if at < pages => PAGE_BYTES,
+        _ if at < pages + medium => MEDIUM_BYTES,
         _ => LARGE_BYTES,
     };
     pool::slab_bytes(bytes.max(8 * row))
@@ -343,6 +345,8 @@ mod tests {
         assert_eq!(arena.bytes(), (HEADER_WORDS + 16) * WORD_BYTES);
         while arena.len() < 100_000 {
             arena.push();
+            let used = arena.len() * arena.row_bytes();
+            assert!(arena.bytes() <= used + used / 2 + PAGE_BYTES, "{} rows", arena.len());
         }
         let rows = 100_000 * (HEADER_WORDS + 16) * WORD_BYTES;
         assert!(arena.bytes() < rows + LARGE_BYTES + rows / 100, "{}", arena.bytes());

@@ -22,6 +22,7 @@
 //! The hash must be a bijection of the key, because it stands in for the key in `spilled`.
 
 mod adaptive;
+mod compact;
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -146,18 +147,9 @@ impl PagedIndex {
 
     /// Returns the row for a hash. `same` distinguishes it from other rows with the same tag.
     pub(crate) fn find(&self, hash: u64, same: impl Fn(u32) -> bool) -> Option<u32> {
-        let buckets = self.page(hash)?.lines();
-        for probe in 0..BUCKETS {
-            let bucket = &buckets[position(home(hash), probe)];
-            if let Some(row) = candidates(bucket, hash).find(|&row| same(row)) {
-                return Some(row);
-            }
-            if bucket[STATE] & OVERFLOWED == 0 {
-                break;
-            }
-        }
         // The spill map is almost always empty.
-        self.spilled.get(&hash).copied().filter(|&row| same(row))
+        find_in(self.page(hash)?.lines(), hash, &same)
+            .or_else(|| self.spilled.get(&hash).copied().filter(|&row| same(row)))
     }
 
     /// Inserts a row whose hash is not yet present. An expansion step calls `hash_of` for a few
@@ -205,7 +197,7 @@ impl PagedIndex {
         for at in pages {
             let page = self.pages[at].as_mut().expect("every hash maps to an allocated page");
             for bucket in page.lines_mut() {
-                let stored = bucket[ROWS..ROWS + count(bucket)].iter();
+                let stored = stored_rows(bucket).iter();
                 let others = stored.filter(|row| rows.binary_search(row).is_err());
                 kept.extend(others.map(|&row| (hash_of(row), row)));
                 bucket.fill(0);
@@ -219,15 +211,9 @@ impl PagedIndex {
     pub(crate) fn renumber(&mut self, hash: u64, from: u32, to: u32) {
         let at = self.page_number(hash);
         let page = self.pages[at].as_mut().expect("every hash maps to an allocated page");
-        for probe in 0..BUCKETS {
-            let bucket = &mut page.lines_mut()[position(home(hash), probe)];
-            let rows = ROWS..ROWS + count(bucket);
-            if let Some(row) = bucket[rows].iter_mut().find(|row| **row == from) {
-                *row = to;
-                return;
-            }
+        if !renumber_in(page.lines_mut(), hash, from, to) {
+            self.spilled.insert(hash, to);
         }
-        self.spilled.insert(hash, to);
     }
 
     /// Iterates over the rows on all pages that cover the hashes whose low word is in `range`. The
@@ -241,8 +227,7 @@ impl PagedIndex {
             }
         };
         let buckets = self.pages[pages].iter().flatten().flat_map(Page::lines);
-        let on_pages =
-            buckets.flat_map(|bucket| bucket[ROWS..ROWS + count(bucket)].iter().copied());
+        let on_pages = buckets.flat_map(stored_rows).copied();
         on_pages.chain(self.spilled.values().copied())
     }
 
@@ -262,7 +247,7 @@ impl PagedIndex {
         let mut rows = Vec::with_capacity(self.pages_each * PAGE_ROWS);
         for page in group.iter_mut().flatten() {
             for bucket in page.lines_mut() {
-                rows.extend_from_slice(&bucket[ROWS..ROWS + count(bucket)]);
+                rows.extend_from_slice(stored_rows(bucket));
                 bucket.fill(0);
             }
         }
@@ -380,6 +365,12 @@ fn position(home: usize, probe: usize) -> usize {
     ((home ^ (probe & 1)) + (probe & !1)) % BUCKETS
 }
 
+/// Like [`position`], in a page or in fewer `buckets`, whose number is a power of two.
+#[inline]
+fn position_in(buckets: &[Bucket], home: usize, probe: usize) -> usize {
+    position(home, probe) & (buckets.len() - 1)
+}
+
 /// Returns the tag of a hash. Its low byte is never 0, which marks an empty slot. Its two high bits
 /// are repeated for every slot, at their positions in the state word.
 #[inline]
@@ -392,6 +383,11 @@ fn tag(hash: u64) -> u32 {
 #[inline]
 fn count(bucket: &Bucket) -> usize {
     (bucket[STATE] & (OVERFLOWED - 1)) as usize
+}
+
+#[inline]
+fn stored_rows(bucket: &Bucket) -> &[u32] {
+    &bucket[ROWS..ROWS + count(bucket)]
 }
 
 /// Returns a mask with one bit set for each slot of the bucket that has this tag.
@@ -422,10 +418,39 @@ fn candidates(bucket: &Bucket, hash: u64) -> impl Iterator<Item = u32> + '_ {
     })
 }
 
+/// Returns the row for a hash in a page. `same` distinguishes it from others with the same tag.
+#[inline]
+fn find_in(buckets: &[Bucket], hash: u64, same: impl Fn(u32) -> bool) -> Option<u32> {
+    for probe in 0..buckets.len() {
+        let bucket = &buckets[position_in(buckets, home(hash), probe)];
+        if let Some(row) = candidates(bucket, hash).find(|&row| same(row)) {
+            return Some(row);
+        }
+        if bucket[STATE] & OVERFLOWED == 0 {
+            break;
+        }
+    }
+    None
+}
+
+/// Changes the number of a row in a page. Returns false if the page does not have it.
+fn renumber_in(buckets: &mut [Bucket], hash: u64, from: u32, to: u32) -> bool {
+    for probe in 0..buckets.len() {
+        let at = position_in(buckets, home(hash), probe);
+        if let Some(slot) = stored_rows(&buckets[at]).iter().position(|&row| row == from) {
+            buckets[at][ROWS + slot] = to;
+            return true;
+        }
+    }
+    false
+}
+
 /// Inserts a row into a page. Returns false if all buckets are full.
-fn put(buckets: &mut [Bucket; BUCKETS], hash: u64, row: u32) -> bool {
-    for probe in 0..BUCKETS {
-        let bucket = &mut buckets[position(home(hash), probe)];
+#[inline]
+fn put(buckets: &mut [Bucket], hash: u64, row: u32) -> bool {
+    for probe in 0..buckets.len() {
+        let at = position_in(buckets, home(hash), probe);
+        let bucket = &mut buckets[at];
         let slot = count(bucket);
         if slot < SLOTS {
             bucket[slot / 4] |= (tag(hash) & 0xFF) << (slot % 4 * 8);

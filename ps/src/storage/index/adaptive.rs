@@ -1,12 +1,13 @@
-//! An index that takes no page for its first rows. With hundreds of tables on a thousand shards,
-//! most tables have only a few rows on each.
+//! An index that takes no memory for its first rows, and less than a page for the next ones. With
+//! hundreds of tables on a thousand shards, most tables have only a few rows on each.
 
 use std::ops::RangeInclusive;
 
 use downpour_core::simd::find_bytes::find_bytes;
 use downpour_core::simd::prefetch::Prefetcher;
 
-use super::{BATCH, EMPTY, NONE, PagedIndex, home, position, search, tag};
+use super::compact::CompactIndex;
+use super::{BATCH, Bucket, EMPTY, NONE, PagedIndex, home, position_in, search, tag};
 use crate::storage::pool::Page;
 
 const TAGS: usize = 32;
@@ -16,6 +17,7 @@ const TAGS: usize = 32;
 pub(crate) enum Index {
     /// The low byte of the tag of each row, by its number, or 0.
     Tags([u8; TAGS]),
+    Compact(CompactIndex),
     Paged(Box<PagedIndex>),
 }
 
@@ -46,13 +48,19 @@ impl Index {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Tags(_) => 0,
+            Self::Compact(compact) => compact.bytes(),
             Self::Paged(paged) => paged.bytes(),
         }
     }
 
     pub(crate) fn prefetch(&self, hash: u64) {
-        if let Self::Paged(paged) = self {
-            paged.prefetch(hash);
+        match self {
+            Self::Tags(_) => {}
+            Self::Compact(compact) => {
+                let buckets = compact.buckets();
+                Prefetcher::best().line(&buckets[position_in(buckets, home(hash), 0)]);
+            }
+            Self::Paged(paged) => paged.prefetch(hash),
         }
     }
 
@@ -76,6 +84,7 @@ impl Index {
                     *row = candidates(tags, hash).next().unwrap_or(NONE);
                 }
             }
+            Self::Compact(compact) => compact.lookup_hints(hashes, rows),
             Self::Paged(paged) => paged.lookup_hints(hashes, rows),
         }
     }
@@ -83,6 +92,7 @@ impl Index {
     pub(crate) fn find(&self, hash: u64, same: impl Fn(u32) -> bool) -> Option<u32> {
         match self {
             Self::Tags(tags) => candidates(tags, hash).find(|&row| same(row)),
+            Self::Compact(compact) => compact.find(hash, same),
             Self::Paged(paged) => paged.find(hash, same),
         }
     }
@@ -96,28 +106,46 @@ impl Index {
     ) {
         match self {
             Self::Tags(tags) if (row as usize) < TAGS => tags[row as usize] = tag(hash) as u8,
-            Self::Tags(tags) => {
-                let mut paged = PagedIndex::default();
-                for row in tagged_rows(tags).chain([row]) {
-                    paged.insert(hash_of(row), row, &prefetch_row, &hash_of);
-                }
-                *self = Self::Paged(paged.into());
-            }
+            Self::Compact(compact) if compact.has_room() => compact.insert(hash, row),
             Self::Paged(paged) => paged.insert(hash, row, prefetch_row, hash_of),
+            Self::Tags(_) | Self::Compact(_) => {
+                let mut rows = self.rows_near(0..=u32::MAX);
+                rows.push(row);
+                rows.iter().for_each(|&row| prefetch_row(row));
+                *self = Self::with_buckets(rows.len());
+                for row in rows {
+                    match self {
+                        Self::Compact(compact) => compact.insert(hash_of(row), row),
+                        Self::Paged(paged) => {
+                            paged.insert(hash_of(row), row, &prefetch_row, &hash_of);
+                        }
+                        Self::Tags(_) => unreachable!("the index has buckets"),
+                    }
+                }
+            }
         }
     }
 
     pub(crate) fn reserve(&mut self, rows: usize) {
         if rows > TAGS && matches!(self, Self::Tags(tags) if *tags == [0; TAGS]) {
-            let mut paged = PagedIndex::default();
-            paged.reserve(rows);
-            *self = Self::Paged(paged.into());
+            *self = Self::with_buckets(rows);
         }
+    }
+
+    /// Returns an empty index that has buckets for `rows` rows.
+    fn with_buckets(rows: usize) -> Self {
+        if let Some(compact) = CompactIndex::with_capacity(rows) {
+            return Self::Compact(compact);
+        }
+        let mut paged = PagedIndex::default();
+        paged.reserve(rows);
+        Self::Paged(paged.into())
     }
 
     pub(crate) fn remove(&mut self, rows: &[u32], hash_of: impl Fn(u32) -> u64) {
         match self {
             Self::Tags(tags) => rows.iter().for_each(|&row| tags[row as usize] = 0),
+            Self::Compact(compact) => compact.remove(rows, hash_of),
             Self::Paged(paged) => paged.remove(rows, hash_of),
         }
     }
@@ -125,6 +153,7 @@ impl Index {
     pub(crate) fn renumber(&mut self, hash: u64, from: u32, to: u32) {
         match self {
             Self::Tags(tags) => tags[to as usize] = std::mem::take(&mut tags[from as usize]),
+            Self::Compact(compact) => compact.renumber(hash, from, to),
             Self::Paged(paged) => paged.renumber(hash, from, to),
         }
     }
@@ -132,9 +161,18 @@ impl Index {
     pub(crate) fn rows_near(&self, range: RangeInclusive<u32>) -> Vec<u32> {
         match self {
             Self::Tags(tags) => tagged_rows(tags).collect(),
+            Self::Compact(compact) => compact.rows().collect(),
             Self::Paged(paged) => paged.rows_near(range).collect(),
         }
     }
+}
+
+/// The buckets that a hash is looked up in.
+#[derive(Clone, Copy)]
+enum Buckets<'a> {
+    Compact(&'a [Bucket]),
+    /// An entry of a page list, which is read only after it was prefetched.
+    Page(&'a Option<Page>),
 }
 
 /// Like [`Index::lookup_hints`], but each hash is looked up in its own index.
@@ -144,29 +182,83 @@ pub(crate) fn lookup_hints_in_each<'a>(
     rows: &mut [u32],
 ) {
     let mut places = [0u8; BATCH];
-    let mut pages = [&None; BATCH];
+    let mut buckets = [Buckets::Page(&None); BATCH];
     let mut homes = [0u8; BATCH];
     let mut tags = [0u32; BATCH];
     let mut count = 0;
     let prefetcher = Prefetcher::best();
     for (place, (index, hash)) in (0..rows.len()).zip(hashes) {
-        match index {
-            Index::Tags(tags) => rows[place] = candidates(tags, hash).next().unwrap_or(NONE),
-            Index::Paged(paged) => {
-                places[count] = place as u8;
-                pages[count] = paged.pages.get(paged.page_number(hash)).unwrap_or(&None);
-                prefetcher.line(pages[count]);
-                homes[count] = home(hash) as u8;
-                tags[count] = tag(hash);
-                count += 1;
+        buckets[count] = match index {
+            Index::Tags(tags) => {
+                rows[place] = candidates(tags, hash).next().unwrap_or(NONE);
+                continue;
             }
-        }
+            Index::Compact(compact) => Buckets::Compact(compact.buckets()),
+            Index::Paged(paged) => {
+                let page = paged.pages.get(paged.page_number(hash)).unwrap_or(&None);
+                prefetcher.line(page);
+                Buckets::Page(page)
+            }
+        };
+        places[count] = place as u8;
+        homes[count] = home(hash) as u8;
+        tags[count] = tag(hash);
+        count += 1;
     }
     let mut found = [NONE; BATCH];
     search(&tags[..count], &mut found[..count], |at, probe| {
-        &pages[at].as_ref().map_or(&EMPTY, Page::lines)[position(homes[at].into(), probe)]
+        let buckets = match buckets[at] {
+            Buckets::Compact(buckets) => buckets,
+            Buckets::Page(page) => &page.as_ref().map_or(&EMPTY, Page::lines)[..],
+        };
+        &buckets[position_in(buckets, homes[at].into(), probe)]
     });
     for (&place, &row) in places.iter().zip(&found[..count]) {
         rows[usize::from(place)] = row;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_core::hash::mix64;
+
+    use super::*;
+
+    /// Asserts that the index finds row `n` for hash `n` of `hashes`, and no row for another hash.
+    fn assert_finds(index: &Index, hashes: &[u64]) {
+        let find = |hash| index.find(hash, |row| hashes[row as usize] == hash);
+        assert!((0..).zip(hashes).all(|(row, &hash)| find(hash) == Some(row)));
+        assert_eq!(find(mix64(u64::MAX)), None);
+        for hashes in hashes.chunks(BATCH) {
+            let mut alone = vec![0; hashes.len()];
+            let mut together = vec![0; hashes.len()];
+            index.lookup_hints(hashes.iter().copied(), &mut alone);
+            lookup_hints_in_each(hashes.iter().map(|&hash| (index, hash)), &mut together);
+            assert_eq!(alone, together);
+            let wrong = hashes.iter().zip(alone).filter(|&(&hash, row)| find(hash) != Some(row));
+            assert!(wrong.count() <= 3 + hashes.len() / 8, "most hints are right");
+        }
+    }
+
+    #[test]
+    fn index_of_any_size_is_small_and_finds_its_rows() {
+        for count in [32, 33, 42, 43, 170, 338, 339, 676, 677, 1500] {
+            let mut hashes = Vec::from_iter((0..count).map(mix64));
+            let mut index = Index::default();
+            for (row, &hash) in (0..).zip(&hashes) {
+                index.insert(hash, row, |_| (), |row| hashes[row as usize]);
+            }
+            assert!(index.bytes() <= 13 * hashes.len(), "{count} rows: {}", index.bytes());
+            assert_finds(&index, &hashes);
+
+            let removed = [0, 7, 20];
+            index.remove(&removed, |row| hashes[row as usize]);
+            for gap in removed.into_iter().rev() {
+                hashes.swap_remove(gap as usize);
+                index.renumber(hashes[gap as usize], hashes.len() as u32, gap);
+            }
+            assert_eq!(index.rows_near(0..=u32::MAX).len(), hashes.len());
+            assert_finds(&index, &hashes);
+        }
     }
 }

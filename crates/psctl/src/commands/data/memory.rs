@@ -24,14 +24,14 @@ const FLOAT_BYTES: u64 = 4;
 const HEADER_BYTES: u64 = 16;
 const PAGE_BYTES: u64 = 4 << 10;
 /// The sizes of the slabs that hold a shard's rows, and how many of each it allocates in turn.
-const SLABS: [(u64, u64); 3] = [(PAGE_BYTES, 8), (32 << 10, 7), (256 << 10, u64::MAX)];
+const SLABS: [(u64, u64); 3] = [(PAGE_BYTES, 32), (32 << 10, 16), (256 << 10, u64::MAX)];
 const SLAB_ROWS_MIN: u64 = 8;
 /// The unit in which a server takes memory from the operating system.
 const CHUNK_BYTES: u64 = 2 << 20;
 /// Rows per index page: at most, and on average in a large index.
 const INDEX_PAGE_ROWS: (u64, u64) = (676, 600);
-/// Up to this many rows need no index page.
-const UNPAGED_ROWS_MAX: u64 = 32;
+/// Up to this many rows need no memory for their index.
+const UNINDEXED_ROWS_MAX: u64 = 32;
 /// The measured memory of a server outside its chunks during training: code, buffers and the log.
 const PROCESS_BYTES: u64 = 36 << 20;
 
@@ -241,11 +241,22 @@ fn rows_per_shard(keys: &Distinct, salt: u64, shards: u32) -> Vec<u64> {
     rows.into_iter().map(scaled).collect()
 }
 
+/// Returns the memory of a table's index on one shard. Up to a page, it doubles when it is full.
+fn index_bytes(rows: u64) -> u64 {
+    let (page_rows_max, page_rows) = INDEX_PAGE_ROWS;
+    if rows <= UNINDEXED_ROWS_MAX {
+        return 0;
+    }
+    if rows <= page_rows_max {
+        return (rows * PAGE_BYTES).div_ceil(page_rows_max).next_power_of_two();
+    }
+    (rows / page_rows_max + 1).max(rows / page_rows) * PAGE_BYTES
+}
+
 /// Returns the memory of a table's slabs and index on one shard, for rows of `floats` floats.
 fn shard_bytes(rows: u64, floats: u64) -> u64 {
     let row_bytes = HEADER_BYTES + floats * FLOAT_BYTES;
-    let index_pages = (rows / INDEX_PAGE_ROWS.0 + 1).max(rows / INDEX_PAGE_ROWS.1);
-    let mut bytes = if rows > UNPAGED_ROWS_MAX { index_pages * PAGE_BYTES } else { 0 };
+    let mut bytes = index_bytes(rows);
     // Below a page, the only slab grows by a quarter at a time.
     let mut capacity = 0;
     while capacity * row_bytes < PAGE_BYTES {
@@ -313,7 +324,7 @@ mod tests {
     #[test]
     fn few_rows_take_no_page_and_many_23_extra_bytes() {
         assert_eq!([0, 1, 5].map(|rows| shard_bytes(rows, 32)), [0, 144, 6 * 144]);
-        assert_eq!([29, 33].map(|rows| shard_bytes(rows, 32) / PAGE_BYTES), [2, 3]);
+        assert_eq!([29, 33].map(|rows| shard_bytes(rows, 32) - 2 * PAGE_BYTES), [0, 256]);
         assert_eq!(shard_bytes(10_000_000, 32) / 1_000_000, 1508);
         assert_eq!(shard_bytes(1, 65_536), 4 * 1024 * 1024);
     }
