@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 11] = [
+pub(crate) static BENCHMARKS: [Benchmark; 12] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -44,6 +44,11 @@ pub(crate) static BENCHMARKS: [Benchmark; 11] = [
         name: "size",
         description: "many files, wide rows, hundreds of tables, and exports of large models",
         prepare: |build| build.on_wheel("size.py", &["onnx onnxruntime pandas psutil"]),
+    },
+    Benchmark {
+        name: "tables",
+        description: "the servers' CPU time and memory for many tables, against one table",
+        prepare: |build| build.on_wheel("tables.py", &[]),
     },
     Benchmark {
         name: "feed",
