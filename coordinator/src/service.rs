@@ -315,8 +315,15 @@ impl Coordinator for Service {
         &self,
         request: Request<v1::HeartbeatRequest>,
     ) -> RpcResult<v1::HeartbeatResponse> {
-        let v1::HeartbeatRequest { server, reports, load, file_failures, nonfinite, store_checks } =
-            request.into_inner();
+        let v1::HeartbeatRequest {
+            server,
+            reports,
+            load,
+            file_failures,
+            nonfinite,
+            store_checks,
+            links,
+        } = request.into_inner();
         let server = convert::server("server", server)?;
         let record_heartbeat = || self.liveness.lock().record_heartbeat(server, Instant::now());
         // Followers record heartbeats too, because they may become the leader soon.
@@ -346,6 +353,9 @@ impl Coordinator for Service {
         if let Some(load) = load {
             liveness.record_load(server, load);
             liveness.record_file_failures(server, file_failures);
+        }
+        if let Some(links) = links {
+            liveness.waits.record_links(server, links, Instant::now());
         }
         nonfinite.into_iter().for_each(|report| liveness.nonfinite.record(report));
         let store_checks = liveness.store_checks.exchange(server, store_checks);
@@ -502,7 +512,7 @@ impl Coordinator for Service {
         let waits = request.progress.as_mut().map(|progress| std::mem::take(&mut progress.waits));
         // A caller that may only read must not be able to move shards.
         if let (Some(waits), Some(v1::SessionKind::Worker)) = (waits, kind) {
-            self.liveness.lock().waits.record(session, &waits, arrived);
+            self.liveness.lock().waits.record_session(session, waits, arrived);
         }
         let open = kind.is_some();
         if open {

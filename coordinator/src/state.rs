@@ -283,6 +283,7 @@ impl State {
         match command {
             Command::RegisterServer(registration) => self.register_server(registration),
             Command::MarkSlow(servers) => self.mark_slow(&servers),
+            Command::ClearSlow(server) => self.clear_slow(server),
             Command::MarkDead(servers) => self.mark_dead(&servers),
             Command::Revive(server) => self.revive(server),
             Command::ReplacePrimary(change) => self.replace_primary(&change),

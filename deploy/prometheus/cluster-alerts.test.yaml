@@ -25,7 +25,7 @@ tests:
         alertname: DownpourServerSlow
         exp_alerts:
           - exp_labels: {namespace: a, server: ps-1, severity: warning}
-            exp_annotations: {summary: Parameter server ps-1 is much slower than its peers.}
+            exp_annotations: {summary: 'Parameter server ps-1 is much slower than its peers, or loses packets.'}
       - eval_time: 2m
         alertname: DownpourShardsLost
         exp_alerts:

@@ -71,7 +71,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Parameter server {{ $labels.server }} is much slower than its peers.
+          summary: Parameter server {{ $labels.server }} is much slower than its peers, or loses packets.
       - alert: DownpourUnderReplicated
         expr: >
           max by (namespace) (

@@ -9,6 +9,7 @@ pub(crate) mod hosted;
 #[cfg(feature = "sim")]
 pub mod inspect;
 pub(crate) mod lease;
+pub(crate) mod links;
 pub(crate) mod membership;
 pub(crate) mod memory_usage;
 pub(crate) mod nonfinite;

@@ -27,6 +27,7 @@ pub(crate) struct ServerMetrics {
     pub(crate) isr_shrinks: IntCounter,
     pub(crate) isr_expands: IntCounter,
     pub(crate) diverged_replicas: IntCounter,
+    pub(crate) stalled_pings: IntCounter,
     pub(crate) transferred_bytes: IntCounter,
     pub(crate) background_bytes: IntCounterVec,
     pub(crate) background_wait_seconds: CounterVec,
@@ -118,6 +119,10 @@ impl ServerMetrics {
                 "downpour_ps_diverged_replicas_total",
                 "Responses from replicas whose values diverged from this primary's",
             ),
+            stalled_pings: counter(
+                "downpour_ps_stalled_pings_total",
+                "Pings of other servers that took over 150 ms while this server was marked slow",
+            ),
             transferred_bytes: counter(
                 "downpour_ps_transferred_bytes_total",
                 "Bytes sent to learners in snapshots, plus bytes logged during those transfers",
@@ -206,6 +211,7 @@ mod tests {
             "downpour_ps_rows",
             "downpour_ps_stale_clocks",
             "downpour_ps_stale_records",
+            "downpour_ps_stalled_pings_total",
             "downpour_ps_training_slowdown_ratio",
             "downpour_ps_transferred_bytes_total",
             "downpour_ps_unacknowledged_bytes",

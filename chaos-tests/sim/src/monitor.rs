@@ -27,7 +27,7 @@ pub(crate) struct Observations {
     pub(crate) job: Option<JobView>,
     /// The incarnation and liveness of each server, by name.
     pub(crate) servers: BTreeMap<String, (ServerRef, bool)>,
-    /// When each incarnation was first seen to be marked slow.
+    /// The incarnations that are marked slow, and when each mark was first seen.
     pub(crate) slow: BTreeMap<ServerRef, Duration>,
     pub(crate) leader: Option<u64>,
     pub(crate) terms: BTreeSet<u64>,
@@ -106,6 +106,8 @@ impl Observations {
                 self.servers.insert(name, (server, alive));
                 if slow {
                     self.slow.entry(server).or_insert(requested_at);
+                } else {
+                    self.slow.remove(&server);
                 }
             }
         }

@@ -103,6 +103,20 @@ pub fn evacuations(
     })
 }
 
+/// Plans the moves and promotions that give a server its fair share again after it was slow.
+#[must_use]
+pub fn refill(cluster: &Cluster, liveness: &Mutex<Liveness>, server: ServerRef) -> Vec<Placement> {
+    // In a large cluster, one empty server overloads no other beyond the usual thresholds.
+    let options = Options { start: 1.0, goal: 1.0, steps_max: LIST_MAX, promotions_only: false };
+    let (servers, shards) = planner_input(cluster, &liveness.lock(), None, 0);
+    let mut plan = rebalance::plan(&servers, &shards, options);
+    plan.steps.retain(|step| match step.change {
+        Change::Promote(to) | Change::Move(Move { to, .. }) => to == server,
+    });
+    let reason = format!("{} has recovered", cluster.name(server));
+    to_rebalance_plan(cluster, &servers, &shards, plan, |_, _| reason.clone()).placements
+}
+
 /// Plans moves off the servers that keep failing to load a shard from a checkpoint, to servers with
 /// fewer replicas. A restore places its shards on the servers that have registered by then, which
 /// may lack the memory for them.

@@ -57,7 +57,7 @@ pub struct Liveness {
     pub nonfinite: NonFiniteSteps,
     /// The checks of checkpoint locations that servers are asked to run.
     pub store_checks: StoreChecks,
-    /// The waits that workers have reported.
+    /// The waits that workers and servers have reported.
     pub waits: ServerWaits,
 }
 

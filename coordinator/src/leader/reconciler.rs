@@ -22,7 +22,8 @@ use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::learners::{self, Limits};
 use crate::leader::liveness::{Liveness, Timeouts};
 use crate::leader::placer::Placer;
-use crate::leader::{balance, propose, slow_servers};
+use crate::leader::slow_servers::{self, Verdict};
+use crate::leader::{balance, propose};
 use crate::metrics::ClusterMetrics;
 use crate::raft::Handle;
 use crate::state::Cluster;
@@ -114,6 +115,8 @@ pub async fn run(
     let mut commits = handle.watch_cluster();
     let mut transferring = false;
     let mut restores_checked = Instant::now();
+    // The servers that are no longer slow, and wait for their shards.
+    let mut recovered = Vec::new();
     loop {
         // A commit may have ended a transfer, and the next one should not wait for a tick.
         let commit = async {
@@ -138,10 +141,23 @@ pub async fn run(
         super::nonfinite::evict(&handle, &liveness, nonfinite_steps_max, &metrics).await;
         let leads = status.is_leader().then_some(status.term);
         transferring &= leads.is_some();
-        let slow = leads.and_then(|_| liveness.lock().waits.check(&cluster, now));
-        if let Some(server) = slow {
-            warn!(server = cluster.name(server), "a server is much slower than its peers");
-            propose(&handle, Body::MarkSlow(ServerList { servers: vec![server.into()] })).await;
+        let verdict = leads.and_then(|_| liveness.lock().waits.check(&cluster, now));
+        match verdict {
+            Some(Verdict::Slow(server)) => {
+                warn!(server = cluster.name(server), "a server is much slower than its peers");
+                propose(&handle, Body::MarkSlow(ServerList { servers: vec![server.into()] })).await;
+            }
+            Some(Verdict::Recovered(server)) => {
+                info!(server = cluster.name(server), "a slow server has recovered");
+                propose(&handle, Body::ClearSlow(server.into())).await;
+                recovered.push(server);
+            }
+            None => {}
+        }
+        if !placing.is_busy(&())
+            && let Some(server) = recovered.pop()
+        {
+            place(&mut placing, &placer, balance::refill(&handle.cluster(), &liveness, server));
         }
         let busy = placing.is_busy(&());
         if let (Some(options), Some(_), false) = (move_options.rebalancing, leads, busy) {

@@ -64,9 +64,9 @@ pub struct LoggedCommand {
     /// The command.
     #[prost(
         oneof = "Body",
-        tags = "65, 120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 20, 21, \
-                22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 60, 61, 62, 63, 70, 80, 81, 82, 101, \
-                102, 103"
+        tags = "65, 120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, \
+                21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 60, 61, 62, 63, 70, 80, 81, 82, \
+                101, 102, 103"
     )]
     pub body: Option<Body>,
     /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
@@ -129,6 +129,8 @@ pub enum Body {
     RemoveNode(v1::RemoveNodeRequest),
     #[prost(message, tag = "17")]
     MarkSlow(ServerList),
+    #[prost(message, tag = "18")]
+    ClearSlow(v1::ServerRef),
     #[prost(message, tag = "20")]
     BeginCheckpoint(BeginCheckpoint),
     #[prost(message, tag = "21")]
@@ -369,6 +371,8 @@ pub enum Command {
     MarkDead(Vec<ServerRef>),
     /// Marks incarnations that are much slower than their peers.
     MarkSlow(Vec<ServerRef>),
+    /// Ends the mark of an incarnation that has recovered.
+    ClearSlow(ServerRef),
     /// Revives an incarnation that was marked dead, sent a heartbeat again and is still in an
     /// in-sync set.
     Revive(ServerRef),
@@ -577,6 +581,7 @@ impl TryFrom<Body> for Command {
                 Command::CloseSessions(checked.collect::<Result<_, Invalid>>()?)
             }
             Body::MarkSlow(list) => Command::MarkSlow(servers(list.servers)?),
+            Body::ClearSlow(server) => Command::ClearSlow(server.try_into()?),
             Body::MarkDead(list) => Command::MarkDead(servers(list.servers)?),
             Body::Revive(server) => Command::Revive(server.try_into()?),
             Body::ReplacePrimary(request) => Command::ReplacePrimary(request.try_into()?),

@@ -173,6 +173,22 @@ impl State {
         Ok(Reply::Done)
     }
 
+    /// Ends a server's mark. An operator's cordon or drain stays in force.
+    pub(super) fn clear_slow(&mut self, server: ServerRef) -> Outcome {
+        if self.cluster.is_slow(server)
+            && let Some(node) = self.cluster.nodes.get_mut(&server.node).map(Arc::make_mut)
+        {
+            node.view.slow = false;
+            node.version = self.cluster.version;
+            let text = format!("{} is no longer marked slow", node.view.name);
+            if node.view.admission == Admission::Open {
+                self.cancel_moves(server, Admission::Open);
+            }
+            self.record_event("node", text);
+        }
+        Ok(Reply::Done)
+    }
+
     /// Revives an incarnation that is still in an in-sync set. Any other has no useful data and
     /// must register again.
     pub(super) fn revive(&mut self, server: ServerRef) -> Outcome {

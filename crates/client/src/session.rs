@@ -236,7 +236,7 @@ impl Session {
             rolled_back: rolled_back.clone(),
         };
         tasks.spawn(renew(renewals, job, id, renewal, report, ended.clone()));
-        let servers = Servers::new(id, options.transport, lanes);
+        let servers = pull_servers.sibling();
         let pusher = Pusher::start(
             outbox,
             watched.clone(),

@@ -6,5 +6,4 @@ pub mod placement;
 pub mod priority;
 pub mod promotion_rate;
 pub mod rebalance;
-pub mod slowness;
 pub mod view;

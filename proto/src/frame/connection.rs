@@ -82,6 +82,12 @@ impl Connection {
         self.out.outgoing().remaining()
     }
 
+    /// Returns true if a request has no response yet.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        self.outstanding > 0
+    }
+
     /// Returns true if bytes have arrived that [`Connection::take`] has not returned.
     #[must_use]
     pub fn is_receiving(&self) -> bool {

@@ -122,8 +122,8 @@ impl Cluster {
         let slow = self.nodes.iter().filter(|node| node.alive && node.admission == "slow");
         for Node { name, .. } in slow {
             let text = format!(
-                "node {name} is much slower than its peers; check its link and its CPU, and then \
-                 restart it or run `psctl node uncordon {name}`"
+                "node {name} is much slower than its peers; check its link and its CPU. It gets \
+                 shards again when it has recovered"
             );
             add(false, text);
         }

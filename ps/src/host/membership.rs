@@ -19,6 +19,7 @@ use tracing::{error, info, warn};
 use crate::host::checkpoint::{checks, take};
 use crate::host::for_job;
 use crate::host::lease::{BootTime, Lease};
+use crate::host::links::ping_while_slow;
 use crate::host::replication::monitor;
 use crate::host::report::Reporter;
 use crate::host::server_state::{Process, ServerState};
@@ -79,6 +80,7 @@ pub(crate) async fn run(
         host.spawn("replica monitor", monitor::run(Arc::clone(&host)));
         host.spawn("checkpoint", take::run(Arc::clone(&host)));
         host.spawn("eviction", super::eviction::run(Arc::clone(&host)));
+        host.spawn("ping", ping_while_slow(Arc::clone(&host)));
         host.spawn("watch", watch(Arc::clone(&host)));
         let fenced = token.run_until_cancelled(heartbeats(&host, heartbeat)).await;
         current.store(None);
@@ -208,14 +210,22 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
         } else {
             Vec::new()
         };
+        let links = load.is_some().then(|| host.peers.links.report(Instant::now()));
         let server = Some(host.me.into());
         notify_followers(host);
         let nonfinite = host.nonfinite.take(|job, session| {
             host.view(job).is_some_and(|view| !view.sessions.contains(session))
         });
         let store_checks = host.store_checks.results();
-        let request =
-            v1::HeartbeatRequest { server, reports, load, file_failures, nonfinite, store_checks };
+        let request = v1::HeartbeatRequest {
+            server,
+            reports,
+            load,
+            file_failures,
+            nonfinite,
+            store_checks,
+            links,
+        };
         let calling = host.process.coordinators.call(time_limit, |mut client| {
             let request = request.clone();
             // Each attempt is a separate request, and the lease starts when it is sent.

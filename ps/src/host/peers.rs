@@ -15,6 +15,7 @@ use parking_lot::RwLock;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::host::links::Links;
 use crate::host::replication::stream::ReplicationStream;
 use crate::shard::Shard;
 
@@ -25,6 +26,7 @@ pub(crate) struct Peers {
     streams: DashMap<ServerRef, Arc<ReplicationStream>, FixedState>,
     /// gRPC connections, by address.
     channels: DashMap<String, Channel>,
+    pub(crate) links: Links,
 }
 
 impl Peers {
@@ -46,6 +48,15 @@ impl Peers {
         let nodes = self.nodes.read();
         let node = nodes.get(&server.node)?;
         (node.server == server && node.alive).then_some(node.admission)
+    }
+
+    /// Returns the live servers that are not marked slow, in order.
+    pub(crate) fn healthy(&self) -> Vec<ServerRef> {
+        let nodes = self.nodes.read();
+        let healthy = nodes.values().filter(|node| node.alive && !node.slow);
+        let mut servers = Vec::from_iter(healthy.map(|node| node.server));
+        servers.sort_unstable();
+        servers
     }
 
     /// Returns true if a newer incarnation of the server's node has registered.

@@ -51,7 +51,7 @@ async fn report(shared: &Shared, slow: &str) -> turmoil::Result {
         let servers = shared.observed.borrow().servers.clone();
         let waits = servers.into_iter().map(|(name, (server, _))| {
             let (share, bytes_per_s) = if name == slow { (1.0, 1e6) } else { (0.01, 1e7) };
-            v1::ServerWait { server: Some(server.into()), share, bytes_per_s }
+            v1::ServerWait { server: Some(server.into()), share, bytes_per_s, pushes: false }
         });
         let progress = v1::WorkerProgress { waits: waits.collect(), ..Default::default() };
         for &session in &sessions {

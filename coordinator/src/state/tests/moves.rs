@@ -530,3 +530,35 @@ fn few_servers_are_slow_until_they_restart_or_are_uncordoned() {
     machine.apply(Command::MarkSlow(vec![servers[1]])).unwrap();
     assert!(!is_slow(&machine, restarted));
 }
+
+#[test]
+fn recovered_server_gets_its_share_of_the_shards() {
+    let (mut machine, replica_set) = Machine::with_job(12, 2);
+    let slow = replica_set[0];
+    let liveness = Mutex::new(Liveness::new(Instant::now()));
+    machine.apply(Command::MarkSlow(vec![slow])).unwrap();
+    machine.apply(Command::CreateJob(job_spec("wide", 64, 2))).unwrap();
+    assert_eq!(balance::refill(machine.state.cluster(), &liveness, slow), []);
+    machine.apply(Command::ClearSlow(slow)).unwrap();
+    let placements = balance::refill(machine.state.cluster(), &liveness, slow);
+    machine.apply(Command::Place(placements)).unwrap();
+    let moves = machine.state.cluster().routes().filter_map(|(.., route)| route.moving);
+    let destinations = Vec::from_iter(moves.map(|moving| moving.to));
+    assert!((7..=11).contains(&destinations.len()), "{destinations:?}");
+    assert!(destinations.iter().all(|&to| to == slow));
+}
+
+#[test]
+fn recovery_cancels_queued_moves_but_not_a_drain() {
+    for admission in [Admission::Open, Admission::Draining] {
+        let (mut machine, replica_set) = Machine::with_job(3, 2);
+        let slow = replica_set[1];
+        machine.apply(Command::Admit(slow.node, admission)).unwrap();
+        machine.apply(Command::MarkSlow(vec![slow])).unwrap();
+        let placements = evacuations(machine.state.cluster(), &BTreeMap::new());
+        assert_eq!(machine.apply(Command::Place(placements)), Ok(Reply::Placed(1)));
+        machine.apply(Command::ClearSlow(slow)).unwrap();
+        assert!(!machine.state.cluster().is_slow(slow));
+        assert_eq!(machine.route().moving.is_some(), admission == Admission::Draining);
+    }
+}

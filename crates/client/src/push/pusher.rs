@@ -1,7 +1,7 @@
 //! The task that owns the [`Outbox`] and its streams, and performs the I/O that the outbox
 //! requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use downpour_core::id::ServerRef;
 use downpour_proto::v1;
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -21,6 +22,7 @@ use crate::error::retry_reason;
 use crate::push::context::{PullPosition, PushSequences};
 use crate::push::outbox::{Cause, OutPart, OutRequest, Outbox, PushId, Stall, StreamId};
 use crate::push::{PushOutcome, RolledBack};
+use crate::transport::meter::Pushing;
 use crate::transport::servers::Servers;
 
 /// The number of consecutive failures after which the routing table is suspected to be stale.
@@ -71,6 +73,8 @@ struct OpenStream {
     server: ServerRef,
     requests: mpsc::UnboundedSender<v1::PushRequest>,
     task: AbortHandle,
+    /// The unanswered requests. Responses arrive in their order.
+    in_flight: VecDeque<Pushing>,
 }
 
 pub(crate) struct Pusher {
@@ -205,6 +209,12 @@ impl Pusher {
 
     fn event(&mut self, event: StreamEvent) {
         let StreamEvent { server, stream, result } = event;
+        if result.is_ok()
+            && let Some(open) = self.streams.get_mut(&stream)
+            && let Some(pushing) = open.in_flight.pop_front()
+        {
+            pushing.finish();
+        }
         let now = self.now();
         let status = match result {
             Ok(reply) => match self.outbox.reply(stream, reply, now) {
@@ -253,13 +263,15 @@ impl Pusher {
 
     fn send(&mut self) {
         for send in self.outbox.sends(self.now()) {
-            let open = match self.streams.get(&send.stream) {
+            let pushing = self.servers.meter.start_push(send.server, send.request.encoded_len());
+            let open = match self.streams.get_mut(&send.stream) {
                 Some(open) => open,
                 None => {
                     let open = self.open(&send);
                     self.streams.entry(send.stream).or_insert(open)
                 }
             };
+            open.in_flight.push_back(pushing);
             // A closed stream is reported by its own event.
             let _ = open.requests.send(send.request);
         }
@@ -279,7 +291,7 @@ impl Pusher {
             };
             report(Err(status));
         });
-        OpenStream { server, requests, task }
+        OpenStream { server, requests, task, in_flight: VecDeque::new() }
     }
 
     /// Delivers completed pushes, flushes and rollbacks from the outbox.

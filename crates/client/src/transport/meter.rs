@@ -90,19 +90,46 @@ struct Readings {
     counts: Traffic,
     pulling: Stopwatch,
     receiving: Stopwatch,
-    /// The wait for each server and the bytes from it, since the last report.
-    servers: BTreeMap<ServerRef, (Stopwatch, u64)>,
+    /// The waits for each server and the bytes of their values, since the last report.
+    servers: BTreeMap<(ServerRef, Request), (Stopwatch, u64)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Request {
+    Pull,
+    Push,
+}
+
+impl Readings {
+    fn start_wait(&mut self, server: ServerRef, request: Request) {
+        self.servers.entry((server, request)).or_default().0.start();
+    }
+
+    fn stop_wait(&mut self, server: ServerRef, request: Request, transferred_bytes: u64) {
+        if let Some((waiting, bytes)) = self.servers.get_mut(&(server, request)) {
+            waiting.stop();
+            *bytes += transferred_bytes;
+        }
+    }
 }
 
 /// The measurements of one session. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Meter(Arc<Mutex<Readings>>);
 
-/// A request to a server, which is in flight until this is dropped.
+/// A pull from a server, which is in flight until this is dropped.
 pub(crate) struct Pulling<'a> {
     meter: &'a Meter,
     server: ServerRef,
     received_bytes: u64,
+}
+
+/// A push to a server, which is in flight until this is dropped.
+pub(crate) struct Pushing {
+    meter: Meter,
+    server: ServerRef,
+    bytes: u64,
+    is_answered: bool,
 }
 
 /// A response, which is arriving until this is dropped.
@@ -124,8 +151,13 @@ impl Meter {
         let mut readings = self.0.lock();
         readings.counts.sent_bytes += request_bytes as u64;
         readings.pulling.start();
-        readings.servers.entry(server).or_default().0.start();
+        readings.start_wait(server, Request::Pull);
         Pulling { meter: self, server, received_bytes: 0 }
+    }
+
+    pub(crate) fn start_push(&self, server: ServerRef, request_bytes: usize) -> Pushing {
+        self.0.lock().start_wait(server, Request::Push);
+        Pushing { meter: self.clone(), server, bytes: request_bytes as u64, is_answered: false }
     }
 
     pub(crate) fn start_receiving(&self) -> Receiving {
@@ -136,11 +168,12 @@ impl Meter {
     /// Returns the waits in the `interval` since the last call.
     pub(crate) fn take_waits(&self, interval: Duration) -> Vec<v1::ServerWait> {
         let mut waits = Vec::new();
-        self.0.lock().servers.retain(|&server, (waiting, bytes)| {
+        self.0.lock().servers.retain(|&(server, request), (waiting, bytes)| {
             waits.push(v1::ServerWait {
                 server: Some(server.into()),
                 share: waiting.take().div_duration_f32(interval),
                 bytes_per_s: std::mem::take(bytes) as f32 / interval.as_secs_f32(),
+                pushes: request == Request::Push,
             });
             waiting.running > 0
         });
@@ -159,15 +192,45 @@ impl Drop for Pulling<'_> {
         let mut readings = self.meter.0.lock();
         readings.counts.received_bytes += self.received_bytes;
         readings.pulling.stop();
-        if let Some((waiting, bytes)) = readings.servers.get_mut(&self.server) {
-            waiting.stop();
-            *bytes += self.received_bytes;
-        }
+        readings.stop_wait(self.server, Request::Pull, self.received_bytes);
+    }
+}
+
+impl Pushing {
+    pub(crate) fn finish(mut self) {
+        self.is_answered = true;
+    }
+}
+
+impl Drop for Pushing {
+    fn drop(&mut self) {
+        let bytes = if self.is_answered { self.bytes } else { 0 };
+        self.meter.0.lock().stop_wait(self.server, Request::Push, bytes);
     }
 }
 
 impl Drop for Receiving {
     fn drop(&mut self) {
         self.0.0.lock().receiving.stop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_core::id::{Incarnation, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn pulls_and_answered_pushes_are_reported_separately() {
+        let meter = Meter::default();
+        let server = ServerRef { node: NodeId(1), incarnation: Incarnation(1) };
+        meter.start_pull(server, 1).finish(20);
+        meter.start_push(server, 300).finish();
+        drop(meter.start_push(server, 4000));
+        let waits = meter.take_waits(Duration::from_secs(2));
+        let rates = Vec::from_iter(waits.iter().map(|wait| (wait.pushes, wait.bytes_per_s)));
+        assert_eq!(rates, [(false, 10.0), (true, 150.0)]);
+        assert!(meter.take_waits(Duration::from_secs(2)).is_empty());
     }
 }

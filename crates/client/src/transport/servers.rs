@@ -112,6 +112,14 @@ impl Servers {
         }
     }
 
+    /// Returns a second pool, which has its own connections and the same meter.
+    pub(crate) fn sibling(&self) -> Self {
+        Servers {
+            meter: self.meter.clone(),
+            ..Servers::new(self.session, self.transport, self.lanes)
+        }
+    }
+
     /// Returns the number of lanes to use now: one if the server is busy, otherwise
     /// [`Transport::lanes`].
     pub(crate) fn lanes(&self) -> u32 {

@@ -73,7 +73,7 @@ pub struct NodeView {
     pub admission: Admission,
     /// The time by which a draining server should be empty, in milliseconds since the Unix epoch.
     pub drain_deadline_ms: Option<u64>,
-    /// Whether the leader has found this incarnation [much slower](super::slowness) than its peers.
+    /// Whether the leader has found this incarnation much slower than its peers.
     pub slow: bool,
 }
 

@@ -161,6 +161,7 @@ async fn send(
             let bytes = request.encoded_len();
             total_bytes += bytes;
             host.process.metrics.transferred_bytes.inc_by(bytes as u64);
+            host.peers.links.count_sent(transfer.server, bytes);
             let priority = urgency::priority(host, hosted.key);
             let behind =
                 priority >= Priority::Deadline && schedule.is_behind(host, hosted.key, bytes);

@@ -171,7 +171,9 @@ impl ReplicationStream {
         match tokio::time::timeout(timeout, self.open(host, &address)).await {
             Ok(Ok(connection)) => {
                 self.rewind(host);
-                self.pump(host, connection).await
+                let ended = self.pump(host, connection).await;
+                host.peers.links.set_waiting(self.peer, false, Instant::now());
+                ended
             }
             Ok(Err(status)) => status,
             Err(_) => Status::deadline_exceeded("timed out connecting to the peer"),
@@ -198,13 +200,20 @@ impl ReplicationStream {
         let mut not_ready = BTreeSet::new();
         let mut retry = tokio::time::interval(RETRY_DELAY);
         retry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut is_waiting = false;
         loop {
             while connection.unsent_bytes() < UNSENT_BYTES_MAX {
                 let shards = self.collect(host);
                 if shards.is_empty() {
                     break;
                 }
+                let queued_bytes = connection.unsent_bytes();
                 connection.send(Kind::Replicate, 0, &self.request(host, shards));
+                host.peers.links.count_sent(self.peer, connection.unsent_bytes() - queued_bytes);
+            }
+            if is_waiting != connection.is_waiting() {
+                is_waiting = !is_waiting;
+                host.peers.links.set_waiting(self.peer, is_waiting, Instant::now());
             }
             tokio::select! {
                 driven = connection.drive() => {
