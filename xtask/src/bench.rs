@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 12] = [
+pub(crate) static BENCHMARKS: [Benchmark; 13] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -34,6 +34,11 @@ pub(crate) static BENCHMARKS: [Benchmark; 12] = [
         name: "cluster",
         description: "speed against workers, on a scale model of machines and their links",
         prepare: |build| build.on_wheel("cluster.py", &["matplotlib"]),
+    },
+    Benchmark {
+        name: "loss",
+        description: "a server that loses packets: the time until it is named, and the speed",
+        prepare: |build| build.on_wheel("loss.py", &[]),
     },
     Benchmark {
         name: "quality",
