@@ -306,6 +306,11 @@ impl Job {
         Ok(self.0.get(py)?.job.connection().job_name())
     }
 
+    /// Raises `ForkError` in a child process.
+    fn check_process(&self, py: Python<'_>) -> PyResult<()> {
+        self.0.get(py).map(drop)
+    }
+
     fn steps_differ_from_model(&self, py: Python<'_>) -> PyResult<bool> {
         Ok(self.0.get(py)?.job.steps_differ_from_model())
     }

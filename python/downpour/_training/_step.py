@@ -258,15 +258,15 @@ class Step:
     ) -> list[Selection]:
         """Takes the rows from those of the batch, or else from the engine in one round trip."""
         native = self.require_job()
+        native.check_process()
         if trains:
             self.resume_training()
             self.begin_forward(is_root=False)
         with record_function("downpour::lookup"):
-            # Unlike the rows of the batch, this call raises `ForkError` in a child process.
-            is_inexact = native.steps_differ_from_model()
-            if self._batch_rows is not None:
-                is_inexact = self._is_batch_inexact
-            exact = evaluates and is_inexact
+            if self._batch_rows is None:
+                exact = evaluates and native.steps_differ_from_model()
+            else:
+                exact = evaluates and self._is_batch_inexact
             rows = None if exact else self._batch_rows
             selections = [] if rows is None else list(filter(None, map(rows.select, groups)))
             if len(selections) < len(groups):
