@@ -32,6 +32,7 @@ pub(crate) struct Loaded {
     number: u64,
     is_new: bool,
     is_next: bool,
+    checks_lookups: bool,
     depth: usize,
     job_samples: (u64, Option<u64>),
 }
@@ -46,14 +47,21 @@ impl Loaded {
             number: step.number(),
             is_new: step.is_new(),
             is_next: true,
+            checks_lookups: false,
             depth: 1,
             job_samples: (0, None),
         }
     }
 
     /// Adds what only a training loop knows.
-    pub(crate) fn in_training(self, steps: &Steps, is_next: bool) -> Self {
-        Self { is_next, depth: steps.depth(), job_samples: steps.job_samples(), ..self }
+    pub(crate) fn in_training(self, steps: &Steps, is_next: bool, checks_lookups: bool) -> Self {
+        Self {
+            is_next,
+            checks_lookups,
+            depth: steps.depth(),
+            job_samples: steps.job_samples(),
+            ..self
+        }
     }
 
     fn into_arrays(self, py: Python<'_>) -> PyResult<LoopStep> {
@@ -67,6 +75,7 @@ impl Loaded {
             number: self.number,
             is_new: self.is_new,
             is_next: self.is_next,
+            checks_lookups: self.checks_lookups,
             depth: self.depth,
             job_samples: self.job_samples,
         })
@@ -87,6 +96,8 @@ pub(crate) struct LoopStep {
     is_new: bool,
     /// Whether the program's next forward pass is known to be for this batch.
     is_next: bool,
+    /// Whether the engine wants to know the lookups that get gradients during this batch.
+    checks_lookups: bool,
     /// See [`Steps::depth`].
     depth: usize,
     /// See [`Steps::job_samples`].

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use downpour_engine::batch::{Selection, TableGradient};
 use downpour_engine::{
-    self as engine, CancellationToken, DenseValues, Error, Found, Lookup, OnNonFinite, Passes,
-    Result, StepState,
+    self as engine, CancellationToken, Computation, DenseValues, Error, Found, Lookup, OnNonFinite,
+    Passes, Result, StepState,
 };
 use downpour_mlflow_tracking::Tracker;
 use parking_lot::Mutex;
@@ -21,6 +21,21 @@ use crate::wait::{Local, wait};
 
 /// Time allowed for leaving a job after an exception or Ctrl-C.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The fields of Python's `Request`.
+type RequestIn<'py> = (String, KeysIn<'py>, Option<i64>);
+/// The fields of Python's `Computation`.
+pub(crate) type ComputationIn<'py> = (bool, bool, bool, Vec<RequestIn<'py>>);
+
+fn to_lookup((table, keys, padding): RequestIn<'_>) -> Lookup {
+    Lookup { table, keys: to_keys(&keys), padding: padding.map(i64::cast_unsigned) }
+}
+
+pub(crate) fn to_computation(computation: ComputationIn<'_>) -> Computation {
+    let (has_forward, has_discarded, has_gradients, lookups) = computation;
+    let lookups = lookups.into_iter().map(to_lookup).collect();
+    Computation { has_forward, has_discarded, has_gradients, lookups }
+}
 
 pub(crate) fn dense_arrays(
     py: Python<'_>,
@@ -179,17 +194,12 @@ impl Job {
     fn lookup<'py>(
         &self,
         py: Python<'py>,
-        groups: Vec<Vec<(String, KeysIn<'py>, Option<i64>)>>,
+        groups: Vec<Vec<RequestIn<'py>>>,
         trains: bool,
         exact: bool,
     ) -> PyResult<Vec<LookupResult<'py>>> {
-        let request = |(table, keys, padding): (String, KeysIn, Option<i64>)| Lookup {
-            table,
-            keys: to_keys(&keys),
-            padding: padding.map(i64::cast_unsigned),
-        };
         let groups: Vec<Vec<Lookup>> =
-            groups.into_iter().map(|group| group.into_iter().map(request).collect()).collect();
+            groups.into_iter().map(|group| group.into_iter().map(to_lookup).collect()).collect();
         let found = self.with_state(py, move |_, state| {
             if exact { state.lookup_exact(&groups) } else { state.lookup(&groups, trains) }
         })?;
@@ -208,13 +218,14 @@ impl Job {
         dense: Vec<(usize, FloatsIn<'py>)>,
         samples: u64,
         loss: Option<f64>,
-        has_computed: bool,
+        computation: ComputationIn<'py>,
     ) -> PyResult<Option<Vec<Array<'py, f32>>>> {
         let tables = tables
             .into_iter()
             .map(|(name, keys, gradient)| (name, to_keys(&keys), to_vec(&gradient)));
         let tables = Vec::from_iter(tables);
         let dense = Vec::from_iter(dense.iter().map(|(index, values)| (*index, to_vec(values))));
+        let computation = to_computation(computation);
         let values = self.with_state(py, move |job, state| {
             if state.is_pushed() {
                 state.forget_rows();
@@ -228,7 +239,7 @@ impl Job {
                 Ok(TableGradient { table: job.existing_table(&name)?, keys, gradient })
             };
             let tables = tables.into_iter().map(table).collect::<Result<_>>()?;
-            state.push(has_computed, samples, loss, tables, dense)
+            state.push(&computation, samples, loss, tables, dense)
         })?;
         Ok(dense_arrays(py, values))
     }

@@ -6,8 +6,8 @@ use std::sync::mpsc::{Receiver, channel};
 
 use downpour_engine::options::{TrainOptions, ValidationOptions};
 use downpour_engine::{
-    CheckOptions, Error, Evaluation, Features, Feed, Paths, Received, Result, Sharing, Step, Steps,
-    Validation,
+    CheckOptions, Computation, Error, Evaluation, Features, Feed, Paths, Received, Result, Sharing,
+    Step, Steps, Validation,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -17,7 +17,7 @@ use crate::arrays::{FloatsIn, KeysIn, to_keys, to_vec};
 use crate::data::Schema;
 use crate::error::usage;
 use crate::events::{Event, Loaded, LoopEnd, ValidationDue};
-use crate::job::{Job, Shared};
+use crate::job::{ComputationIn, Job, Shared, to_computation};
 use crate::spec::Json;
 use crate::wait::{Local, wait};
 
@@ -100,31 +100,36 @@ impl Running {
         Ok(Self::Training(Box::new(steps)))
     }
 
-    fn receive(&mut self, shared: &Shared, has_computed: bool) -> Result<Event> {
+    fn receive(&mut self, shared: &Shared, computation: &Computation) -> Result<Event> {
         let mut state = shared.state.lock();
         let is_pass = matches!(self, Self::Training(_));
         match self {
-            Self::Training(steps) | Self::Fed(steps, _) => match state.receive(steps, has_computed)
-            {
-                Ok(Received::Step { step, parameters, is_next }) => Ok(Event::Step(
-                    Loaded::new(step, parameters).in_training(steps, is_next).into(),
-                )),
-                Ok(Received::Validate { held }) => {
-                    Ok(Event::Validate(ValidationDue::new(steps.sharing(), held)))
-                }
-                Ok(Received::End) => {
-                    if is_pass {
-                        shared.passes.lock().complete();
+            Self::Training(steps) | Self::Fed(steps, _) => {
+                match state.receive(steps, computation) {
+                    Ok(Received::Step { step, parameters, is_next, checks_lookups }) => {
+                        Ok(Event::Step(
+                            Loaded::new(step, parameters)
+                                .in_training(steps, is_next, checks_lookups)
+                                .into(),
+                        ))
                     }
-                    Ok(Event::End(LoopEnd::of_training(steps, state.is_step_void()).into()))
+                    Ok(Received::Validate { held }) => {
+                        Ok(Event::Validate(ValidationDue::new(steps.sharing(), held)))
+                    }
+                    Ok(Received::End) => {
+                        if is_pass {
+                            shared.passes.lock().complete();
+                        }
+                        Ok(Event::End(LoopEnd::of_training(steps, state.is_step_void()).into()))
+                    }
+                    Err(Error::Stalled(_)) => {
+                        state.end_loader();
+                        *self = Self::Closed;
+                        Ok(Event::End(LoopEnd::stalled().into()))
+                    }
+                    Err(error) => Err(error),
                 }
-                Err(Error::Stalled(_)) => {
-                    state.end_loader();
-                    *self = Self::Closed;
-                    Ok(Event::End(LoopEnd::stalled().into()))
-                }
-                Err(error) => Err(error),
-            },
+            }
             Self::Evaluating(evaluating) => {
                 let (step, evaluation) = &mut **evaluating;
                 state.forget_rows();
@@ -273,8 +278,13 @@ impl Loop {
 
     /// Returns a step, a validation that is due, or the end. See
     /// [`StepState::receive`](downpour_engine::StepState::receive).
-    fn receive<'py>(&self, py: Python<'py>, has_computed: bool) -> PyResult<Bound<'py, PyAny>> {
-        self.with(py, move |running, shared| running.receive(shared, has_computed))?.into_object(py)
+    fn receive<'py>(
+        &self,
+        py: Python<'py>,
+        computation: ComputationIn<'py>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let computation = to_computation(computation);
+        self.with(py, move |running, shared| running.receive(shared, &computation))?.into_object(py)
     }
 
     /// Returns true if this training loop continues one that was left before its end.

@@ -6,13 +6,18 @@ import subprocess
 import sys
 
 import pytest
-from clusters import JOB, Cluster
+import torch
+from clusters import JOB, KEYS, Cluster, Counter, counts
 from support import DIM, INIT, SCHEMA, Net, loss_of, train, write_clicks
 
 import downpour
 
 ROWS = list(range(400))
 BATCH = 40
+#: Each record has a key of its own, whose row counts its updates.
+RECORDS = {"key": list(KEYS)}
+KEY_SCHEMA = {"dim": 2, "key": [{"column": "key", "table": "t", "raw": True}]}
+ONCE = [1] * len(KEYS)
 
 
 @pytest.fixture
@@ -22,6 +27,12 @@ def clicks(tmp_path):
 
 def rows_of(batch):
     return [int(row) for row in batch.numbers[:, 0]]
+
+
+def count_all(job):
+    counter = Counter(job)
+    for batch in job.loader(RECORDS, KEY_SCHEMA, 4):
+        counter.push(batch["key"])
 
 
 def undeclared_one_ahead(batches):
@@ -126,6 +137,69 @@ def test_a_trial_pass_does_not_hide_fetching_ahead(job, clicks):
     next(batches)
     with pytest.raises(downpour.UsageError, match=r"loader\.look_ahead"):
         train(model, optimizer, [first])
+
+
+def count_with(counter, batch, shift=0):
+    return counter.table(batch["key"] + shift).sum().neg()
+
+
+def forward_trial(counter, batches):
+    first = next(batches)
+    count_with(counter, first)
+    next(batches)
+    return first
+
+
+def discarded_trial(counter, batches):
+    first = next(batches)
+    count_with(counter, first).backward()
+    next(batches)
+    counter.zero_grad()
+    return first
+
+
+def trials_of_both(counter, batches):
+    first = next(batches)
+    count_with(counter, first)
+    count_with(counter, next(batches))
+    return first
+
+
+@pytest.mark.parametrize("fetch_two", [forward_trial, discarded_trial, trials_of_both])
+def test_a_trial_with_changed_keys_loses_no_batch(cluster, job, fetch_two):
+    with cluster.job(job.name, worker=1) as worker:
+        counter = Counter(worker)
+        batches = iter(worker.loader(RECORDS, KEY_SCHEMA, 4))
+        count_with(counter, fetch_two(counter, batches), shift=100).backward()
+        with pytest.raises(downpour.UsageError, match=r"loader\.look_ahead"):
+            counter.optimizer.step()
+    count_all(job)
+    assert counts(job) == ONCE
+
+
+def test_summed_losses_need_no_declaration(job):
+    counter = Counter(job)
+    losses = []
+    for batch in job.loader(RECORDS, KEY_SCHEMA, 4):
+        losses.append(count_with(counter, batch))
+        if len(losses) == 2:
+            counter.optimizer.zero_grad()
+            sum(losses).backward()
+            counter.optimizer.step()
+            losses.clear()
+    assert counts(job) == ONCE
+
+
+def test_an_overflow_is_not_fetching_ahead(job):
+    counter = Counter(job)
+    scaler = torch.amp.GradScaler("cpu", init_scale=1.0, backoff_factor=0.5)
+    for index, batch in enumerate(job.loader(RECORDS, KEY_SCHEMA, 4)):
+        counter.optimizer.zero_grad()
+        loss = count_with(counter, batch, shift=100)
+        scaler.scale(loss * (torch.inf if index == 1 else 1)).backward()
+        scaler.step(counter.optimizer)
+        scaler.update()
+    assert sorted(counts(job, [key + 100 for key in KEYS])) == [0] * 4 + [1] * 12
 
 
 def test_collected_batches_return_to_a_job_that_stays_open(cluster, job, clicks):

@@ -107,10 +107,10 @@ pub use spec::{
 pub use tasks::StartPosition;
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
-    BatchRows, BestScore, DenseValues, DenseWeights, EvaluateBuilder, Evaluation, Event, Feed,
-    Found, GradientStats, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite, Parameters, Passes,
-    Plateau, Position, Received, Sharing, Staleness, Step, StepState, Steps, Timing, TrainBuilder,
-    Validation, ValidationSummary,
+    BatchRows, BestScore, Computation, DenseValues, DenseWeights, EvaluateBuilder, Evaluation,
+    Event, Feed, Found, GradientStats, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite,
+    Parameters, Passes, Plateau, Position, Received, Sharing, Staleness, Step, StepState, Steps,
+    Timing, TrainBuilder, Validation, ValidationSummary,
 };
 pub use variables::{Optimizers, Variables, variable_name, why_untrainable};
 

@@ -70,7 +70,9 @@ use report::Reporter;
 pub use sharing::Sharing;
 use step::Context;
 pub use step::{DenseWeights, Step};
-pub use step_state::{BatchRows, DenseValues, Found, Lookup, Parameters, Received, StepState};
+pub use step_state::{
+    BatchRows, Computation, DenseValues, Found, Lookup, Parameters, Received, StepState,
+};
 use validation::Validator;
 pub use validation::{Event, ValidationSummary};
 

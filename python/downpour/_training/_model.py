@@ -230,7 +230,7 @@ class AttachedModel:
             tables = [self.tables[request.table] for request in group]
             rows = values.view(-1, tables[0].table.dim).to(module.first_parameter).detach()
             if records and any(table.parameter.requires_grad for table in tables):
-                track(rows, tables, keys, counts)
+                track(rows, tables, keys, counts, partial(self.step.note_backward, group))
                 if not self.shares_dense:
                     # DistributedDataParallel waits for a gradient of every registered parameter.
                     empty = [

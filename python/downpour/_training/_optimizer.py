@@ -245,7 +245,7 @@ class Optimizer(torch.optim.Optimizer):
         model = self._model
         model.step.require_job()
         if getattr(self, "found_inf", False):
-            model.step.abandon()
+            model.step.skip_overflow()
             return result
         if (scale := getattr(self, "grad_scale", None)) is not None:
             for scaled in (param.grad for param in self.parameters() if param.grad is not None):

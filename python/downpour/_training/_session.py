@@ -10,6 +10,7 @@ from torch.profiler import record_function
 from downpour import _native
 from downpour._base import _signals
 from downpour._base._device import Floats
+from downpour._training._computation import Computation
 from downpour._training._saves import Saves
 from downpour.data._keys import KeyKinds, Keys
 from downpour.data._schema import Schema
@@ -37,12 +38,12 @@ class Loop:
             raise ClosedError("the loop was interrupted by a signal; iterate over its data again")
         return self._handle
 
-    def receive(self, has_computed: bool) -> Event:
-        """Waits for the next event. `has_computed` tells of a forward pass since the last one."""
+    def receive(self, computation: Computation) -> Event:
+        """Reports what the model has done since the last event, and waits for the next one."""
         _signals.exit_if_terminated()
         try:
             with record_function("downpour::wait"):
-                return self.native.receive(has_computed)
+                return self.native.receive(computation)
         except DownpourError:
             raise
         except BaseException:
@@ -158,13 +159,13 @@ class Session:
         dense: Sequence[tuple[int, Floats]],
         samples: int,
         loss: float | None,
-        has_computed: bool,
+        computation: Computation,
     ) -> list[Floats] | None:
         """Returns the new dense values, unless a loop's next batch brings them."""
         _signals.exit_if_terminated()
         self._note_update()
         with record_function("downpour::push"):
-            return self.native.push(tables, dense, samples, loss, has_computed)
+            return self.native.push(tables, dense, samples, loss, computation)
 
     def write_rows(self, table: str, keys: Keys, rows: Floats) -> None:
         self._note_update()

@@ -18,6 +18,7 @@ from torch.profiler import record_function
 
 from downpour import _native
 from downpour._base._device import Download, Floats, Upload, download
+from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Mirror, Variable
 from downpour._training._session import Event, Loop, Session
@@ -71,8 +72,7 @@ class Step:
         self._batch_rows: BatchRows | None = None
         #: Whether changes of the buffers may come from a forward pass of the current step.
         self._has_forward_begun = False
-        #: Whether the model has run a forward pass of which the engine has not been told.
-        self._has_computed = False
+        self._passes = ComputationLog()
         #: The engine's last word on whether the next step must be dropped.
         self._is_void = False
         #: The variables that a step has reported as frozen since the last loop started.
@@ -186,12 +186,8 @@ class Step:
         """Drops the rows of the last batch, and waits for the loop's next event."""
         self.drop_batch_rows()
         # An evaluation may run in the middle of a training step.
-        return loop.receive(self._session.is_training_with(loop) and self._take_has_computed())
-
-    def _take_has_computed(self) -> bool:
-        has_computed = self._has_computed
-        self._has_computed = False
-        return has_computed
+        trains = self._session.is_training_with(loop)
+        return loop.receive(self._passes.take() if trains else Computation())
 
     def load(
         self,
@@ -200,6 +196,8 @@ class Step:
         move: Callable[[Upload], None] | None = None,
     ) -> None:
         """Gives the model the rows and dense weights of a step. `move` adds to the transfer."""
+        if received.checks_lookups:
+            self._passes.list_lookups()
         with record_function("downpour::upload"):
             upload = Upload()
             columns = received.columns
@@ -243,7 +241,8 @@ class Step:
     def begin_forward(self, is_root: bool) -> None:
         """Stores assignments, which a step would push as a change once for each worker."""
         records = torch.is_grad_enabled()
-        self._has_computed |= records
+        if records:
+            self._passes.note_forward()
         if is_root or (records and not self._has_forward_begun):
             if not self.is_open:
                 self._mirror.before_forward()
@@ -273,8 +272,12 @@ class Step:
                 selections = _pull(native, groups, trains, exact, module.rows_device)
         if trains:
             self._state = State.PUSHED_AND_OPEN if self._is_behind else State.OPEN
-        self._has_computed |= trains or torch.is_grad_enabled()
+        if trains or torch.is_grad_enabled():
+            self._passes.note_forward()
         return selections
+
+    def note_backward(self, lookups: Sequence[Request], table: TableRows) -> None:
+        self._passes.note_backward(lookups, table)
 
     def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
         """Returns the lengths of bags on the device, if they have come with the batch."""
@@ -295,6 +298,7 @@ class Step:
 
     def _drop(self, native: _native.Job) -> None:
         self._is_void = native.drop_step()
+        self._passes.note_step()
         self._end(State.READY)
         if (values := native.refresh()) is not None:
             self.overwrite(values)
@@ -323,13 +327,19 @@ class Step:
             tables += self._items.updates()
         samples = min(self._samples.values(), default=1)
         self._last_loss = float(losses["loss"][0]) if isinstance(loss, Tensor) else loss
+        self._passes.note_step()
         # The step is over even if its push fails.
         self._end(State.PUSHED if self._is_behind else State.READY)
-        has_computed = self._take_has_computed()
-        weights = self._session.push(tables, updates, samples, self._last_loss, has_computed)
+        computation = self._passes.take()
+        weights = self._session.push(tables, updates, samples, self._last_loss, computation)
         self._state = State.PUSHED
         self.pushes += 1
         self._load_dense(weights, Upload(), is_of_step=True)
+
+    def skip_overflow(self) -> None:
+        """Ends a step that a gradient scaler has skipped. Its batches need no other step."""
+        self._passes.note_step()
+        self.abandon()
 
     def abandon(self) -> None:
         """Ends the step without a push."""

@@ -349,8 +349,17 @@ class EmbeddingModule(nn.Module):
         )
 
 
-def track(rows: Tensor, tables: list[TableRows], keys: Keys, counts: list[int]) -> None:
-    """Makes `rows` a leaf whose gradient goes to the parameters of its tables."""
+def track(
+    rows: Tensor,
+    tables: list[TableRows],
+    keys: Keys,
+    counts: list[int],
+    on_gradient: Callable[[TableRows], None],
+) -> None:
+    """Makes `rows` a leaf whose gradient goes to the parameters of its tables.
+
+    Each backward pass first calls `on_gradient` with one of the tables that get a gradient.
+    """
 
     def move_gradient(leaf: Tensor) -> None:
         assert leaf.grad is not None
@@ -359,6 +368,9 @@ def track(rows: Tensor, tables: list[TableRows], keys: Keys, counts: list[int]) 
             tables, leaf.detach().split(sizes), leaf.grad.detach().split(sizes), strict=False
         )
         leaf.grad = None
+        trained = next((table for table in tables if table.parameter.requires_grad), None)
+        if trained is not None:
+            on_gradient(trained)
         start = 0
         for table, values, gradient in parts:
             end = start + values.shape[0]

@@ -5,10 +5,11 @@
 //! computed whenever it pushes. A push covers all other batches, whether the program has computed
 //! or skipped them.
 //!
-//! A program that declares nothing has a look-ahead of 0. If it fetches a batch before it has
-//! computed the previous one, it has either skipped that one or fetches ahead. It must then look up
-//! the keys of the latest batch, or else it gets an error before any batch counts as trained.
-//! It also gets that error if it goes back to a batch that seemed to accumulate.
+//! A program that declares nothing has a look-ahead of 0. If it fetches a batch before the previous
+//! one has left gradients, or discards them, it has either skipped that batch or fetches ahead. The
+//! keys of the latest batch must then get gradients, or else the program gets an error before any
+//! batch counts as trained. It also gets that error if it goes back to a batch that seemed to
+//! accumulate. A forward pass shows nothing, because it may be a trial.
 
 use std::collections::VecDeque;
 
@@ -60,7 +61,7 @@ enum Phase {
         steps: usize,
         are_void: bool,
     },
-    /// The data has ended, and a program without a declaration has computed none of its batches.
+    /// The data has ended, and a program without a declaration has trained none of its batches.
     Collected,
 }
 
@@ -76,10 +77,14 @@ pub(super) struct Backlog {
     uncomputed: usize,
     /// Whether the program has computed or pushed at all.
     has_trained: bool,
-    /// The oldest batch that a program without a declaration has passed over, until a lookup shows
+    /// Whether a backward pass has left gradients since the latest batch was delivered.
+    has_gradients: bool,
+    /// Whether the program has left any gradients or pushed at all.
+    has_learned: bool,
+    /// The oldest batch that a program without a declaration has passed over, until gradients show
     /// that it was skipped.
     passed_over: Option<Fingerprints>,
-    /// The oldest batch that such a program has computed since its last push.
+    /// The oldest batch that has left such a program gradients since its last push.
     accumulated: Option<Fingerprints>,
 }
 
@@ -95,26 +100,59 @@ impl Backlog {
         self.has_trained = true;
     }
 
+    /// Records that the program has discarded the gradients of the earlier batches.
+    pub(super) fn discard(&mut self) {
+        if let Some(accumulated) = self.accumulated.take() {
+            self.passed_over.get_or_insert(accumulated);
+        }
+    }
+
+    /// Records that backward passes have left gradients since the program got the latest batch.
+    /// `lookups` are the lists of keys that got them, if [`Backlog::checks_lookups`] is true.
+    ///
+    /// Keys that only the latest batch has show that the others were skipped. Without those, keys
+    /// that only an accumulated batch has show that the program still trains that one.
+    pub(super) fn backward(&mut self, lookups: &[u64], latest: impl FnOnce() -> Fingerprints) {
+        self.has_gradients = true;
+        self.has_learned = true;
+        let Some(earlier) = self.passed_over.as_ref().or(self.accumulated.as_ref()) else { return };
+        let latest = latest();
+        let has_keys_only_of = |own: &Fingerprints, other: &Fingerprints| {
+            lookups.iter().any(|keys| own.contains(keys) && !other.contains(keys))
+        };
+        if has_keys_only_of(&latest, earlier) {
+            self.passed_over = None;
+        } else if has_keys_only_of(earlier, &latest) {
+            self.discard();
+        }
+    }
+
     /// Records that the program asks for another batch. `latest` describes the one that it has.
     pub(super) fn fetch(
         &mut self,
         latest: impl FnOnce() -> Fingerprints,
     ) -> Result<(), Undeclared> {
-        match (self.look_ahead, &self.passed_over, self.uncomputed) {
-            (None, Some(_), 0) => return Err(Undeclared),
-            (None, None, 1..) => self.passed_over = Some(latest()),
-            (None, None, 0) if self.accumulated.is_none() && self.delivered() > 0 => {
-                self.accumulated = Some(latest());
-            }
-            _ => {}
+        if self.look_ahead.is_some() || !self.is_latest_delivered() {
+            return Ok(());
         }
+        let oldest = match (self.has_gradients, self.passed_over.is_some()) {
+            (true, true) => return Err(Undeclared),
+            (true, false) => &mut self.accumulated,
+            (false, _) => &mut self.passed_over,
+        };
+        oldest.get_or_insert_with(latest);
         Ok(())
+    }
+
+    fn is_latest_delivered(&self) -> bool {
+        self.unpushed.back() == Some(&Batch::Delivered)
     }
 
     /// Records that the program gets a batch.
     pub(super) fn deliver(&mut self) {
         self.unpushed.push_back(Batch::Delivered);
         self.uncomputed += 1;
+        self.has_gradients = false;
     }
 
     /// Takes the latest batch back. It counts as skipped with the next push that reaches it.
@@ -125,30 +163,9 @@ impl Backlog {
         }
     }
 
-    /// Returns true while even the lookups of the latest batch's own keys must be reported.
+    /// Returns true while [`Backlog::backward`] needs the keys that get gradients.
     pub(super) fn checks_lookups(&self) -> bool {
-        self.is_running() && self.passed_over.is_some()
-    }
-
-    /// Records a lookup. Keys that only the latest batch has show that the others were skipped.
-    /// Training on keys that only an accumulated batch has shows that its first pass was a trial.
-    pub(super) fn look_up(
-        &mut self,
-        trains: bool,
-        keys: impl FnOnce() -> u64,
-        latest: impl FnOnce() -> Fingerprints,
-    ) {
-        if let Some(earlier) = &self.passed_over {
-            let keys = keys();
-            if !earlier.contains(&keys) && latest().contains(&keys) {
-                self.passed_over = None;
-            }
-        } else if trains && let Some(earlier) = &self.accumulated {
-            let keys = keys();
-            if earlier.contains(&keys) && !latest().contains(&keys) {
-                self.passed_over = self.accumulated.take();
-            }
-        }
+        self.is_running() && (self.passed_over.is_some() || self.accumulated.is_some())
     }
 
     /// Records a push, and returns the batches that it covers.
@@ -162,8 +179,8 @@ impl Backlog {
             }
             (Phase::Running, Some(look_ahead)) => look_ahead,
             (Phase::Running, None) => {
-                let omits_latest = self.uncomputed > 0 && self.delivered() > 1;
-                if omits_latest || self.passed_over.is_some() {
+                let omits_latest = self.is_latest_delivered() && !self.has_gradients;
+                if (omits_latest && self.delivered() > 1) || self.passed_over.is_some() {
                     return Err(Undeclared);
                 }
                 0
@@ -174,6 +191,7 @@ impl Backlog {
             }
         };
         self.compute();
+        self.has_learned = true;
         self.accumulated = None;
         let newest_first = self.unpushed.iter().enumerate().rev();
         let oldest_held = newest_first.filter(|(_, batch)| **batch == Batch::Delivered).take(held);
@@ -204,7 +222,7 @@ impl Backlog {
     /// Records the end of the data. If the model `is_final`, the remaining steps are void.
     pub(super) fn end(&mut self, is_final: bool) {
         let delivered = self.delivered();
-        self.phase = if self.look_ahead.is_none() && !self.has_trained && delivered > 1 {
+        self.phase = if self.look_ahead.is_none() && !self.has_learned && delivered > 1 {
             Phase::Collected
         } else {
             // Accumulated gradients take a step too.
@@ -294,9 +312,15 @@ mod tests {
         backlog
     }
 
+    /// Runs a forward and a backward pass on keys that no batch has.
+    fn learn(backlog: &mut Backlog) {
+        backlog.compute();
+        backlog.backward(&[], Vec::new);
+    }
+
     /// Computes and pushes. Returns the numbers of covered and of held batches.
     fn train(backlog: &mut Backlog) -> Result<(usize, usize), Undeclared> {
-        backlog.compute();
+        learn(backlog);
         backlog.push().map(|coverage| (coverage.batches, coverage.held))
     }
 
@@ -325,9 +349,9 @@ mod tests {
     #[test]
     fn push_covers_accumulated_batches() {
         let mut backlog = holding(None, 1);
-        backlog.compute();
+        learn(&mut backlog);
         fetch(&mut backlog, 1, 1).unwrap();
-        backlog.compute();
+        learn(&mut backlog);
         let coverage = backlog.push().unwrap();
         assert_eq!(coverage, Coverage { batches: 2, held: 0 });
         assert!(!coverage.is_latest_batch());
@@ -367,32 +391,32 @@ mod tests {
     #[test]
     fn undeclared_look_ahead_is_refused() {
         let mut backlog = holding(None, 2);
-        backlog.look_up(true, || 1, || vec![2]);
+        backlog.backward(&[1], || vec![2]);
         assert_eq!(train(&mut backlog), Err(Undeclared));
         assert_eq!(fetch(&mut backlog, 2, 1), Err(Undeclared), "accumulation hides nothing");
         assert_eq!(backlog.delivered(), 2);
     }
 
     #[test]
-    fn fetch_between_forward_pass_and_push_is_refused() {
+    fn fetch_between_backward_pass_and_push_is_refused() {
         let mut backlog = holding(None, 1);
-        backlog.compute();
+        learn(&mut backlog);
         fetch(&mut backlog, 1, 1).unwrap();
         assert_eq!(backlog.push(), Err(Undeclared));
     }
 
     #[test]
-    fn lookup_of_the_latest_keys_shows_a_skip() {
+    fn gradients_of_the_latest_keys_show_a_skip() {
         let mut backlog = holding(None, 3);
         assert!(backlog.checks_lookups());
-        backlog.look_up(true, || 3, || vec![3]);
+        backlog.backward(&[3], || vec![3]);
         assert_eq!(train(&mut backlog), Ok((3, 0)));
     }
 
     #[test]
     fn keys_that_both_batches_have_show_nothing() {
         let mut backlog = holding(None, 2);
-        backlog.look_up(true, || 1, || vec![1, 2]);
+        backlog.backward(&[1], || vec![1, 2]);
         assert_eq!(train(&mut backlog), Err(Undeclared));
     }
 
@@ -433,13 +457,30 @@ mod tests {
     }
 
     #[test]
-    fn training_a_batch_after_its_trial_pass_is_refused() {
-        for (trains, keys, is_refused) in [(true, 1, true), (false, 1, false), (true, 7, false)] {
+    fn batch_without_gradients_is_passed_over() {
+        for has_discarded in [false, true] {
+            for (keys, is_refused) in [(1, true), (7, true), (2, false)] {
+                let mut backlog = holding(None, 1);
+                backlog.compute();
+                if has_discarded {
+                    learn(&mut backlog);
+                }
+                fetch(&mut backlog, 1, 1).unwrap();
+                backlog.discard();
+                backlog.backward(&[keys], || vec![2]);
+                assert_eq!(backlog.push().is_err(), is_refused);
+            }
+        }
+    }
+
+    #[test]
+    fn going_back_to_an_accumulated_batch_is_refused() {
+        for (lookups, is_refused) in [(&[1][..], true), (&[7], false), (&[1, 2], false)] {
             let mut backlog = holding(None, 1);
-            backlog.compute();
+            learn(&mut backlog);
             fetch(&mut backlog, 1, 1).unwrap();
-            backlog.look_up(trains, || keys, || vec![2]);
-            assert_eq!(train(&mut backlog).is_err(), is_refused);
+            backlog.backward(lookups, || vec![2]);
+            assert_eq!(backlog.push().is_err(), is_refused);
         }
     }
 
@@ -447,7 +488,7 @@ mod tests {
     fn final_model_makes_the_remaining_steps_void() {
         for (look_ahead, steps) in [(Some(0), 1), (Some(2), 2), (None, 1)] {
             let mut backlog = holding(look_ahead, 3);
-            backlog.compute();
+            learn(&mut backlog);
             backlog.end(true);
             assert_eq!(void_steps(&mut backlog), steps);
         }

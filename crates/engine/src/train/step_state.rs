@@ -33,6 +33,19 @@ pub struct Lookup {
     pub padding: Option<u64>,
 }
 
+/// What the model has done since the last call of [`StepState::receive`] or [`StepState::push`].
+#[derive(Debug, Default)]
+pub struct Computation {
+    /// Whether it has run a forward pass.
+    pub has_forward: bool,
+    /// Whether the program has discarded gradients without a step.
+    pub has_discarded: bool,
+    /// Whether a backward pass has left gradients of rows since then.
+    pub has_gradients: bool,
+    /// The lookups that have got those gradients, if the batch came with `checks_lookups`.
+    pub lookups: Vec<Lookup>,
+}
+
 /// The rows for a group of [`Lookup`]s, whose tables have the same dimension.
 #[derive(Default)]
 pub struct Found {
@@ -106,6 +119,8 @@ pub enum Received<'a> {
         parameters: Parameters,
         /// Whether the program's next forward pass is known to be for this batch.
         is_next: bool,
+        /// Whether the next [`Computation`] must list its lookups.
+        checks_lookups: bool,
     },
     /// A validation is due. Answer with [`StepState::validated`].
     Validate {
@@ -142,8 +157,8 @@ impl From<Undeclared> for Error {
         Self::usage(
             "the program has fetched a batch before it had trained the previous one, so the loader \
              cannot tell which batches this step trains; before the loop, set `loader.look_ahead` \
-             to the number of batches that the program fetches ahead, or to 0 if it only skips or \
-             repeats some",
+             to the number of batches that the program fetches ahead, or to 0 if it only skips, \
+             repeats or accumulates some",
         )
     }
 }
@@ -203,17 +218,17 @@ impl StepState {
     /// Waits for the next batch of the training loader. If the previous one was not pushed, its
     /// gradients may accumulate, so it counts as trained with a later push.
     ///
-    /// `has_computed` tells whether the model has run a forward pass since the previous call.
-    ///
     /// # Errors
     /// Fails if the program fetches ahead without having declared it, if the job could not keep
     /// track of more batches without a push, or as [`Steps::next_event`] does.
-    pub fn receive(&mut self, steps: &mut Steps, has_computed: bool) -> Result<Received<'_>> {
+    pub fn receive(
+        &mut self,
+        steps: &mut Steps,
+        computation: &Computation,
+    ) -> Result<Received<'_>> {
         self.forget_rows();
+        self.observe(computation);
         if let Some(step) = &self.step {
-            if has_computed {
-                self.backlog.compute();
-            }
             self.backlog.fetch(|| fingerprints(step))?;
         }
         if let Some(tasks) = self.tasks.as_ref().filter(|_| self.backlog.has_trained()) {
@@ -223,13 +238,15 @@ impl StepState {
         match steps.next_event()? {
             Some(Event::Step(mut step)) => {
                 self.backlog.deliver();
-                let mut parameters = self.load(&mut step);
-                if self.backlog.checks_lookups() {
-                    // The binding would serve the batch's own keys without a call of `lookup`.
-                    parameters.rows = BatchRows::default();
-                }
+                let parameters = self.load(&mut step);
+                let checks_lookups = self.backlog.checks_lookups();
                 let is_next = self.backlog.is_latest_next();
-                Ok(Received::Step { step: self.step.insert(step), parameters, is_next })
+                Ok(Received::Step {
+                    step: self.step.insert(step),
+                    parameters,
+                    is_next,
+                    checks_lookups,
+                })
             }
             Some(Event::Validate) => Ok(Received::Validate { held: self.postpone(steps)? }),
             None if self.job.stopping() => Err(Error::Stopped),
@@ -238,6 +255,21 @@ impl StepState {
                 self.backlog.end(steps.ends_on_best_model());
                 Ok(Received::End)
             }
+        }
+    }
+
+    fn observe(&mut self, computation: &Computation) {
+        if computation.has_discarded {
+            self.backlog.discard();
+        }
+        let Some(step) = &self.step else { return };
+        if computation.has_forward {
+            self.backlog.compute();
+        }
+        if computation.has_gradients {
+            let lookups = computation.lookups.iter();
+            let lookups = lookups.map(|lookup| fingerprint(&lookup.table, &lookup.keys));
+            self.backlog.backward(&Vec::from_iter(lookups), || fingerprints(step));
         }
     }
 
@@ -413,11 +445,6 @@ impl StepState {
     /// # Errors
     /// Fails if a table does not exist, or as [`Job::pull`] does.
     pub fn lookup(&mut self, groups: &[Vec<Lookup>], trains: bool) -> Result<Vec<Found>> {
-        if let Some(step) = &self.step {
-            for Lookup { table, keys, .. } in groups.iter().flatten() {
-                self.backlog.look_up(trains, || fingerprint(table, keys), || fingerprints(step));
-            }
-        }
         let mut located = Vec::new();
         for Lookup { table, keys, padding } in groups.iter().flatten() {
             if !self.rows.contains_key(table) {
@@ -486,15 +513,14 @@ impl StepState {
     }
 
     /// Ends the step. `dense` has the gradients of the dense variables, each with its position.
-    /// `has_computed` is as for [`StepState::receive`]. Returns the new dense values, unless a
-    /// loader's next step brings them.
+    /// Returns the new dense values, unless a loader's next step brings them.
     ///
     /// # Errors
     /// Fails if the loader's step has been pushed, if the step is void, if the program fetches
     /// ahead without having declared it, or as [`Step::push`] does.
     pub fn push(
         &mut self,
-        has_computed: bool,
+        computation: &Computation,
         samples: u64,
         loss: Option<f64>,
         tables: Vec<TableGradient>,
@@ -507,9 +533,7 @@ impl StepState {
         if self.is_step_void() {
             return Err(Error::usage("the step is void, because the loader has ended; drop it"));
         }
-        if has_computed {
-            self.backlog.compute();
-        }
+        self.observe(computation);
         let coverage = self.backlog.push().inspect_err(|_| self.return_untrained())?;
         let dense =
             Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
