@@ -184,6 +184,7 @@ impl Job {
                 job.connection().require_whole_model()?;
             }
             let on_nonfinite = if skip_nonfinite { OnNonFinite::Skip } else { OnNonFinite::Stop };
+            state.finish()?;
             *state = StepState::new(job.clone(), ids, on_nonfinite);
             state.pull_dense()
         })?;
@@ -554,14 +555,14 @@ impl Job {
         self.0.wait(py, |shared| Ok(shared.tracker.run_id()))
     }
 
-    /// Waits for the last pushes and leaves the job.
-    fn finish(&self, py: Python<'_>) -> PyResult<()> {
+    /// Waits for the last pushes and leaves the job. Returns the result of [`StepState::finish`].
+    fn finish(&self, py: Python<'_>) -> PyResult<bool> {
         self.with_state(py, |job, state| {
             let ended = std::mem::replace(state, without_model(job))
-                .end_manual()
+                .finish()
                 .inspect_err(|_| job.events().mark_failed());
             let finished = job.finish();
-            ended.and(finished)
+            ended.and_then(|has_skipped| finished.map(|()| has_skipped))
         })
     }
 
@@ -579,9 +580,7 @@ impl Job {
             let (sender, left) = std::sync::mpsc::channel();
             std::thread::spawn(move || {
                 // A loader that is closing holds the state while it reports its finished tasks.
-                if let Some(mut state) = shared.state.try_lock_for(ABORT_TIMEOUT / 2) {
-                    state.return_untrained();
-                }
+                drop(shared.state.try_lock_for(ABORT_TIMEOUT / 2));
                 sender.send(shared.job.finish())
             });
             _ = left.recv_timeout(ABORT_TIMEOUT);

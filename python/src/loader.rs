@@ -85,6 +85,7 @@ impl Running {
                 .batch_size(train_options.batch_size);
             return Ok(Self::Evaluating(Box::new((None, evaluation.start_during_step()?))));
         }
+        state.expect_loader();
         let mut builder = job
             .train(paths, features)
             .on_nonfinite(state.on_nonfinite())
@@ -167,8 +168,8 @@ impl Running {
                     state.end_loader();
                 }
                 drop(running);
-                if trains && state.is_left_midway() {
-                    if state.has_finished_the_data() {
+                if trains {
+                    if state.is_left_midway() && state.has_finished_the_data() {
                         shared.passes.lock().interrupt();
                     }
                     state.return_untrained();

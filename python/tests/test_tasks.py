@@ -4,10 +4,13 @@ import contextlib
 import itertools
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import torch
-from clusters import JOB, KEYS, Cluster, Counter, counts
+from clusters import JOB, KEYS, Cluster, Counter, counts, doomed
 from support import DIM, INIT, SCHEMA, Net, loss_of, train, write_clicks
 
 import downpour
@@ -250,6 +253,92 @@ def test_a_kill_between_epochs_loses_no_batch(clicks, tmp_path):
         command = [sys.executable, "-c", KILLED_BEFORE_ITS_FIRST_STEP, cluster.address, clicks]
         assert subprocess.run(command).returncode == -9
         assert sorted(run(cluster.connection, job, clicks, epochs=2)) == sorted(2 * ROWS)
+
+
+def hold_the_last_batch(job, look_ahead):
+    """Trains all batches but the last, which is fetched ahead or waits for its step."""
+    counter = Counter(job)
+    loader = job.loader(RECORDS, KEY_SCHEMA, 4)
+    loader.look_ahead = look_ahead
+    batches = undeclared_one_ahead(loader) if look_ahead else loader
+    for index, batch in enumerate(batches):
+        count_with(counter, batch).backward()
+        if index < 3:
+            counter.optimizer.step()
+    return counter
+
+
+KILLED_AFTER_ITS_LOOP = f"""
+import os, sys, downpour, test_tasks
+job = downpour.connect(sys.argv[1]).job({JOB!r}, shards=2)
+test_tasks.hold_the_last_batch(job, 1)
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.full
+def test_a_restart_trains_what_a_killed_worker_held(tmp_path):
+    with Cluster(tmp_path, coordinator_flags=["--session-timeout-ms=5000"]) as cluster:
+        job = cluster.job(worker=2)
+        command = [sys.executable, "-c", KILLED_AFTER_ITS_LOOP, cluster.address]
+        assert subprocess.run(command, cwd=Path(__file__).parent).returncode == -9
+        count_all(job)
+        assert counts(job) == ONCE
+
+
+def test_batches_that_outlast_the_loop_return_without_a_step(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        for look_ahead, has_next_loop in [(None, False), (1, False), (None, True)]:
+            job = cluster.job(fresh=True)
+            hold_the_last_batch(job, look_ahead)
+            with contextlib.ExitStack() as stack:
+                if has_next_loop:
+                    next(stack.enter_context(doomed(job.loader(RECORDS, KEY_SCHEMA, 4))))
+                cluster.evict_workers()
+            cluster.leave()
+            job = cluster.job()
+            count_all(job)
+            assert counts(job) == [1 + has_next_loop] * len(KEYS)
+            cluster.leave()
+
+
+@pytest.mark.parametrize(("look_ahead", "steps"), [(None, True), (1, True), (1, False)])
+def test_closing_trains_held_batches_once(cluster, job, look_ahead, steps):
+    with cluster.job(job.name, worker=1) as worker:
+        counter = hold_the_last_batch(worker, look_ahead)
+        if steps:
+            counter.optimizer.step()
+    count_all(job)
+    assert counts(job) == ONCE
+
+
+def test_skipping_the_last_batches_finishes_the_data(cluster, job):
+    with cluster.job(job.name, worker=1) as worker:
+        counter = Counter(worker)
+        for index, batch in enumerate(worker.loader(RECORDS, KEY_SCHEMA, 4)):
+            if index < 2:
+                counter.push(batch["key"])
+    count_all(job)
+    assert sorted(counts(job)) == [0] * 8 + [1] * 8
+
+
+def test_workers_that_hold_batches_may_wait_for_each_other(cluster, job):
+    keys = list(range(1, 8193))
+    has_batch = threading.Barrier(2, timeout=60)
+    has_ended = threading.Barrier(2, timeout=60)
+
+    def work(worker):
+        counter = Counter(worker)
+        for index, batch in enumerate(worker.loader({"key": keys}, KEY_SCHEMA, 64)):
+            count_with(counter, batch).backward()
+            if index == 0:
+                has_batch.wait()
+        has_ended.wait()
+        counter.optimizer.step()
+
+    with cluster.job(job.name, worker=1) as other, ThreadPoolExecutor() as pool:
+        list(pool.map(work, [job, other]))
+    assert counts(job, keys) == [1] * len(keys)
 
 
 def test_skipping_the_first_batches_is_not_fetching_ahead(cluster, job, clicks):

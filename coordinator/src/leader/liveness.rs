@@ -65,6 +65,7 @@ pub struct Liveness {
 struct Renewal {
     job: JobId,
     at: Instant,
+    count: u64,
     progress: Option<v1::WorkerProgress>,
     trained_at: Option<Instant>,
     /// The first and the last but one renewal that reported further steps.
@@ -77,6 +78,7 @@ impl Renewal {
         Self {
             job,
             at,
+            count: 0,
             progress: None,
             trained_at: None,
             first_steps_at: None,
@@ -229,6 +231,7 @@ impl Liveness {
         let has_trained = clock(&progress) > clock(&before);
         let renewal = self.sessions.entry(session).or_insert_with(|| Renewal::new(job, now));
         renewal.at = now;
+        renewal.count += 1;
         renewal.progress = progress.or(before);
         if has_trained {
             renewal.first_steps_at.get_or_insert(now);
@@ -263,6 +266,12 @@ impl Liveness {
         let routes = (0..).map(ShardId).zip(&job.shards).filter(|(_, route)| !route.lost());
         let reports = routes.filter_map(|(shard, _)| self.last_report(job.job, shard));
         reports.filter(|report| report.last_lsn > 0).count() as u32
+    }
+
+    /// Returns the number of renewals of the session in this term.
+    #[must_use]
+    pub fn renewals(&self, session: SessionId) -> u64 {
+        self.sessions.get(&session).map_or(0, |renewal| renewal.count)
     }
 
     /// Returns the latest progress that the session reported.

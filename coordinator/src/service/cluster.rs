@@ -100,6 +100,7 @@ fn sessions(
             name: session.name.clone(),
             kind: session.kind.into(),
             progress: liveness.progress(number),
+            renewals: liveness.renewals(number),
             tasks_leased: holder.map_or(0, |one| one.started.len() + one.ahead.len()) as u32,
             tasks_done: holder.map_or(0, |one| one.done),
             slow: task_queue.is_some_and(|task_queue| task_queue.is_straggler(number)),

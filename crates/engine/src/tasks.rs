@@ -15,6 +15,7 @@ mod ledger;
 mod loops;
 mod marks;
 mod stream;
+mod unpushed;
 mod watchdog;
 
 use std::collections::{HashSet, VecDeque};
@@ -22,7 +23,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use downpour_client::{Coordinators, Error as ClientError, RejectionKind, Session};
-use downpour_core::id::{JobId, SessionId};
+use downpour_core::id::SessionId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan, UNPUSHED_MAX, task_number};
 use downpour_core::setting::Setting;
@@ -31,7 +32,7 @@ use downpour_proto::v1;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::connection::{Connection, status, with_session_error};
+use crate::connection::{status, with_session_error};
 use crate::records::{unversioned, versioned_id};
 use crate::spec::{Opened, Streaming};
 use crate::{Error, Result};
@@ -220,7 +221,15 @@ impl Tasks {
         let coordinators = loops.connection.cluster().coordinators();
         let session = loops.connection.session();
         let name = session.state().view.spec.name.clone();
-        let status = status::fetch(coordinators, &name).await?;
+        let mut status = status::fetch(coordinators, &name).await?;
+        let known = status.as_ref().and_then(|status| status.task_queue.as_ref());
+        if unpushed::is_held_by_others(known, session) {
+            tokio::select! {
+                waited = Box::pin(unpushed::wait_for_holders(coordinators, session)) => waited?,
+                () = loops.connection.cluster().stop().cancelled() => return Err(Error::Stopped),
+            }
+            status = status::fetch(coordinators, &name).await?;
+        }
         let known = status.as_ref().and_then(|status| status.task_queue.as_ref());
         let mut limits = None;
         let mut first_cursor = None;
@@ -286,7 +295,7 @@ impl Tasks {
             floor: view.floor,
             abandoned: 0,
             view_version: 0,
-            ledger: Ledger::default(),
+            ledger: loops.inherit_ledger(view.generation),
             layout,
             completions: VecDeque::new(),
             starved: false,
@@ -412,11 +421,6 @@ impl Tasks {
         self.state().ledger.defer_skipped_steps();
     }
 
-    /// Records a push between two epochs, which covers all batches but the latest `held`.
-    pub(crate) fn cover_released(&self, held: usize) {
-        self.state().ledger.cover_released(held);
-    }
-
     /// Fails if the caller has accumulated more than the job could hand to other workers.
     pub(crate) fn check_accumulation(&self) -> Result<()> {
         if self.state().ledger.tasks_without_push() <= ACCUMULATED_TASKS_MAX {
@@ -427,26 +431,6 @@ impl Tasks {
              accumulated, and their rows would be skipped if this worker stopped; step the \
              optimizer more often, or turn gradients off if the loop does not train"
         )))
-    }
-
-    /// Returns the batches that were reported early and never pushed to the queue. The session must
-    /// have no running loop.
-    pub(crate) fn reopen_untrained(&self, connection: &Connection) -> Result<()> {
-        let unpushed = self.state().ledger.take_unpushed();
-        if unpushed.is_empty() {
-            return Ok(());
-        }
-        let (request, _) = self.request(true);
-        let request = v1::AdvanceTaskQueueRequest {
-            job: connection.session().job().0,
-            session: connection.session().id().0,
-            unpushed,
-            validation: None,
-            ..request
-        };
-        let coordinators = connection.cluster().coordinators().clone().with_deadline(LEAVE_TIMEOUT);
-        connection.cluster().block_on(coordinators.advance_task_queue(&request))??;
-        Ok(())
     }
 
     /// Returns true while taking tasks is suspended for a checkpoint barrier.
@@ -492,7 +476,7 @@ impl Tasks {
         session: Session,
     ) -> Result<()> {
         let result = tokio::select! {
-            result = self.lease_loop(&coordinators, session.job(), session.id()) => result,
+            result = self.lease_loop(&coordinators, &session) => result,
             never = self.watch(&session) => match never {},
             ended = self.suspend_for_barriers(&session) => ended.map_err(Into::into),
         };
@@ -502,12 +486,7 @@ impl Tasks {
         self.state().watchdog.outcome()
     }
 
-    async fn lease_loop(
-        &self,
-        coordinators: &Coordinators,
-        job: JobId,
-        session: SessionId,
-    ) -> Result<()> {
+    async fn lease_loop(&self, coordinators: &Coordinators, session: &Session) -> Result<()> {
         let mut last_request: Option<Instant> = None;
         loop {
             let wait = match self.pause() {
@@ -522,12 +501,12 @@ impl Tasks {
             }
             last_request = Some(Instant::now());
             let (mut request, idle) = self.request(false);
-            (request.job, request.session) = (job.0, session.0);
+            (request.job, request.session) = (session.job().0, session.id().0);
             if idle {
                 request.wait_ms = WAIT_MS;
             }
             let response = tokio::select! {
-                response = coordinators.advance_task_queue(&request) => response,
+                response = Box::pin(unpushed::advance(coordinators, session, &request)) => response,
                 () = self.interrupted(idle) => continue,
             };
             match response {
@@ -540,7 +519,7 @@ impl Tasks {
             }
         }
         let (mut request, _) = self.request(true);
-        (request.job, request.session) = (job.0, session.0);
+        (request.job, request.session) = (session.job().0, session.id().0);
         let coordinators = coordinators.clone().with_deadline(LEAVE_TIMEOUT);
         match coordinators.advance_task_queue(&request).await {
             Ok(response) => self.apply_response(&response),
@@ -603,11 +582,12 @@ impl Tasks {
         let mut request = state.leases.request(step_us, leave);
         request.validation = Some(state.hold.request());
         request.unfinished = state.ledger.unfinished().filter(|_| leave);
-        request.unpushed = match (leave, state.leases.is_finished()) {
-            (false, _) => state.ledger.unpushed(),
-            (true, false) => state.ledger.take_unpushed(),
-            // The program may still push them, or drop them on purpose.
-            (true, true) => Vec::new(),
+        // After the end of the data, the program may still push them, or skip them on purpose.
+        request.keeps_unpushed = leave && state.leases.is_finished();
+        request.unpushed = if leave && !request.keeps_unpushed {
+            state.ledger.take_unpushed()
+        } else {
+            state.ledger.unpushed()
         };
         request.stream = state.stream.as_mut().map(|stream| stream.request(&request).into());
         (request, idle)

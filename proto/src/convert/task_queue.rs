@@ -72,6 +72,7 @@ impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
             leave: request.leave,
             unfinished: request.unfinished.map(progress),
             unpushed: unpushed_tasks(request.unpushed)?,
+            keeps_unpushed: request.keeps_unpushed,
             validation: request.validation.unwrap_or_default().try_into()?,
             stream: request.stream.map(|stream| *stream).unwrap_or_default().try_into()?,
         })
@@ -112,6 +113,7 @@ impl From<&TaskQueue> for v1::TaskQueueView {
             run: task_queue.run(),
             floor: task_queue.floor(),
             workers: task_queue.worker_count() as u32,
+            unpushed_sessions: task_queue.unpushed_sessions().iter().map(|id| id.0).collect(),
             stream: task_queue.stream().map(|stream| Box::new(stream.into())),
         }
     }

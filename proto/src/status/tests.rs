@@ -113,6 +113,7 @@ fn response() -> v1::GetClusterResponse {
         tasks_done: 40,
         slow: true,
         tasks_started: 3,
+        renewals: 1,
     };
     let plan = v1::TaskQueuePlan { tasks: 64, epochs: 2, ..Default::default() };
     let task_queue = v1::TaskQueueView {

@@ -31,6 +31,10 @@ class Saves:
         """Notes a write of initial rows or of a buffer, which all workers make alike."""
         self._has_changes = True
 
+    def note_skipped_batches(self) -> None:
+        """Notes that the last batches count as done, which earlier checkpoints do not know."""
+        self._has_changes = True
+
     def note_end_of_data(self, is_finisher: bool) -> None:
         """Makes the worker that has finished a loader's data save the updates of all."""
         if is_finisher:

@@ -201,7 +201,8 @@ class Session:
 
     def finish(self, stamp: Stamp) -> None:
         """Leaves the job, whose state is `stamp`, and saves it if that is due."""
-        self.native.finish()
+        if self.native.finish():
+            self.saves.note_skipped_batches()
         if self.checkpoints and self.saves.is_due_at_close(self.native.other_workers):
             self.save(stamp, self.checkpoints)
         self._handle = None

@@ -205,6 +205,8 @@ pub struct Advance {
     pub unfinished: Option<TaskProgress>,
     /// All tasks that the worker has reported done before their last push.
     pub unpushed: Vec<UnpushedTask>,
+    /// With `leave`, whether the worker may still push those. Otherwise they become pending.
+    pub keeps_unpushed: bool,
     /// The worker's part in validating the model.
     pub validation: ValidationRequest,
     /// The worker's part in reading a stream.
@@ -658,12 +660,12 @@ impl TaskQueue {
     /// Releases the tasks of a session that has ended, so that others can lease them.
     pub fn release(&mut self, session: SessionId) {
         self.validation.forget(session);
-        let WorkerLeases { started, ahead, unpushed, .. } = self.workers.remove(session);
+        let WorkerLeases { started, ahead, unpushed, validates, .. } = self.workers.remove(session);
         if let Some(stream) = &mut self.stream {
             stream.mark_replays(started.iter().copied());
         }
         self.abandon(started, ahead);
-        unpushed.iter().for_each(|task| self.reopen(task));
+        unpushed.iter().for_each(|task| self.reopen(task, validates));
     }
 
     /// Returns a copy without leases, for checkpoints and restores. Completed tasks stay completed,

@@ -189,6 +189,10 @@ impl TaskLeases {
             + (self.all.leased - self.own.leased).max(0.0) * share
     }
 
+    pub(super) fn generation(&self) -> u64 {
+        self.generation
+    }
+
     /// Returns the current epoch.
     pub(super) fn epoch(&self) -> u64 {
         self.epoch

@@ -87,8 +87,16 @@ impl Ledger {
     }
 
     /// Records a push outside of any step, which covers the released batches but the latest `held`.
-    pub(super) fn cover_released(&mut self, held: usize) {
-        self.released.drain(..self.released.len().saturating_sub(held));
+    /// Returns true if it has covered any.
+    pub(super) fn cover_released(&mut self, held: usize) -> bool {
+        let covered = self.released.len().saturating_sub(held);
+        self.released.drain(..covered);
+        covered > 0
+    }
+
+    /// Moves the released batches to the ledger of the next loop, whose first push may cover them.
+    pub(super) fn pass_on(&mut self, next: &mut Self) {
+        next.released.append(&mut self.released);
     }
 
     /// Returns the number of whole tasks that wait for a push.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::Tasks;
+use super::{Ledger, Tasks};
 use crate::connection::{Connection, InFlight, InFlightGuard};
 use crate::events::Events;
 
@@ -58,6 +58,19 @@ impl Loops {
         all.retain(|one| one.strong_count() > 0);
         all.push(Arc::downgrade(tasks));
         self.active.guard()
+    }
+
+    /// Returns the ledger of a new loop, with the batches that ended loops on the same queue hold.
+    /// The queue has one list of them for each session, which every request replaces.
+    pub(super) fn inherit_ledger(&self, generation: u64) -> Ledger {
+        let mut ledger = Ledger::default();
+        for tasks in self.running() {
+            let mut state = tasks.state();
+            if state.closed && state.leases.generation() == generation {
+                state.ledger.pass_on(&mut ledger);
+            }
+        }
+        ledger
     }
 
     /// Returns true while a loop of this process waits for the validation with this ID.

@@ -73,6 +73,12 @@ pub(super) struct Backlog {
     phase: Phase,
     /// The oldest batch comes first.
     unpushed: VecDeque<Batch>,
+    /// The fewest batches that a push has covered while the loader ran.
+    smallest_group: Option<usize>,
+    /// Whether a push has followed the end of the data.
+    has_final_push: bool,
+    /// Whether the next push also covers batches of an earlier loader.
+    has_inherited: bool,
     /// The number of batches delivered since the program last computed or pushed.
     uncomputed: usize,
     /// Whether the program has computed or pushed at all.
@@ -92,6 +98,16 @@ impl Backlog {
     /// Returns the backlog of a loader that has just started.
     pub(super) fn new(look_ahead: Option<usize>) -> Self {
         Self { look_ahead, phase: Phase::Running, ..Self::default() }
+    }
+
+    /// Returns the backlog of the next loader.
+    pub(super) fn followed_by(&self, look_ahead: Option<usize>) -> Self {
+        let mut next = Self { has_inherited: self.carries_over(), ..Self::new(look_ahead) };
+        if self.owes_steps() && look_ahead > Some(0) {
+            // The program's queue of batches may reach across both loaders.
+            next.unpushed.clone_from(&self.unpushed);
+        }
+        next
     }
 
     /// Records that the program has run a forward pass since it got the latest batch.
@@ -170,6 +186,8 @@ impl Backlog {
 
     /// Records a push, and returns the batches that it covers.
     pub(super) fn push(&mut self) -> Result<Coverage, Undeclared> {
+        // Without further fetches, only the earlier steps tell how many batches this one has.
+        let beyond_group = self.delivered().saturating_sub(self.smallest_group.unwrap_or(1));
         let held = match (&mut self.phase, self.look_ahead) {
             (Phase::Idle, _) => 0,
             (Phase::Collected, _) => {
@@ -186,23 +204,33 @@ impl Backlog {
                 0
             }
             (Phase::Postponed { steps } | Phase::Ended { steps, .. }, _) => {
-                *steps = steps.saturating_sub(1);
+                *steps = steps.saturating_sub(1).min(beyond_group);
                 *steps
             }
         };
         self.compute();
         self.has_learned = true;
+        self.has_inherited = false;
         self.accumulated = None;
         let newest_first = self.unpushed.iter().enumerate().rev();
         let oldest_held = newest_first.filter(|(_, batch)| **batch == Batch::Delivered).take(held);
         let end = oldest_held.last().map_or(self.unpushed.len(), |(position, _)| position);
         let batches = self.unpushed.drain(..end).filter(|batch| *batch == Batch::Delivered).count();
+        self.has_final_push |= self.has_ended();
+        if self.is_running() {
+            self.smallest_group = Some(self.smallest_group.unwrap_or(batches).min(batches));
+        }
         Ok(Coverage { batches, held: self.unpushed.len() })
     }
 
     /// Returns the number of batches that the program has fetched ahead.
     pub(super) fn fetched_ahead(&self) -> usize {
         self.delivered().min(self.look_ahead.unwrap_or(0))
+    }
+
+    /// Returns true once the program has got a batch of this loader.
+    pub(super) fn has_begun(&self) -> bool {
+        self.has_trained || self.uncomputed > 0
     }
 
     /// Lets the program push the batches that it has fetched ahead, without fetching others.
@@ -268,14 +296,32 @@ impl Backlog {
         self.phase == Phase::Idle && (self.has_trained || self.fetched_ahead() > 0)
     }
 
-    /// Returns true if the job must train batches again if the program fails now, and no running
-    /// loader would tell it so.
-    pub(super) fn has_batches_to_return(&self) -> bool {
-        match self.phase {
-            Phase::Idle | Phase::Collected => true,
-            Phase::Running | Phase::Postponed { .. } => false,
-            Phase::Ended { .. } => self.delivered() > 0,
-        }
+    /// Returns true if no loader runs, and no push will cover the batches of the latest one.
+    pub(super) fn is_idle(&self) -> bool {
+        self.phase == Phase::Idle
+    }
+
+    /// Returns true if the loader has reached the end of its data.
+    pub(super) fn has_ended(&self) -> bool {
+        matches!(self.phase, Phase::Ended { .. } | Phase::Collected)
+    }
+
+    /// Returns true if the loader has ended, and the program may still push some of its batches.
+    pub(super) fn holds_batches(&self) -> bool {
+        let is_void = matches!(self.phase, Phase::Ended { are_void: true, .. });
+        self.has_ended() && !is_void && (self.delivered() > 0 || self.has_inherited)
+    }
+
+    /// Returns true if the program has declared that it has yet to train the batches that it holds.
+    /// A push after the end may have had the gradients of all of them.
+    pub(super) fn owes_steps(&self) -> bool {
+        self.holds_batches() && self.fetched_ahead() > 0 && !self.has_final_push
+    }
+
+    /// Returns true if the program holds batches, and has not merely looked at its loader. The
+    /// first push of the next loader may then have their gradients.
+    pub(super) fn carries_over(&self) -> bool {
+        self.owes_steps() || (self.holds_batches() && (self.has_learned || self.has_inherited))
     }
 
     /// Returns true if the next forward pass is known to be for the latest batch.
@@ -343,7 +389,7 @@ mod tests {
             assert!(backlog.push().unwrap().is_latest_batch());
         }
         backlog.end(true);
-        assert!(!backlog.is_step_void() && !backlog.has_batches_to_return());
+        assert!(!backlog.is_step_void() && !backlog.holds_batches());
     }
 
     #[test]
@@ -435,15 +481,49 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_returned_until_their_last_push() {
+    fn batches_are_held_until_their_last_push() {
         let mut backlog = holding(Some(2), 2);
-        assert!(!backlog.has_batches_to_return());
+        assert!(!backlog.holds_batches());
         backlog.end(false);
         backlog.close();
         assert_eq!(train(&mut backlog), Ok((1, 1)));
-        assert!(backlog.has_batches_to_return());
+        assert!(backlog.holds_batches() && !backlog.owes_steps());
         assert_eq!(train(&mut backlog), Ok((1, 0)));
-        assert!(!backlog.has_batches_to_return() && !backlog.is_left_midway());
+        assert!(!backlog.holds_batches() && !backlog.is_left_midway());
+    }
+
+    #[test]
+    fn last_push_covers_a_whole_group() {
+        let mut backlog = holding(Some(2), 5);
+        assert_eq!(train(&mut backlog), Ok((3, 2)));
+        fetch(&mut backlog, 5, 1).unwrap();
+        backlog.end(false);
+        assert!(backlog.owes_steps());
+        assert_eq!(train(&mut backlog), Ok((3, 0)));
+    }
+
+    #[test]
+    fn look_ahead_reaches_across_loaders() {
+        let mut first = holding(Some(2), 2);
+        first.end(false);
+        let mut second = first.followed_by(Some(2));
+        fetch(&mut second, 2, 1).unwrap();
+        assert_eq!(train(&mut second), Ok((1, 2)));
+    }
+
+    #[test]
+    fn only_a_program_that_trains_carries_batches_over() {
+        for has_learned in [false, true] {
+            let mut first = holding(None, 1);
+            if has_learned {
+                learn(&mut first);
+            }
+            first.end(false);
+            assert!(first.holds_batches() && !first.owes_steps());
+            let mut second = first.followed_by(None);
+            second.end(false);
+            assert_eq!(second.holds_batches(), has_learned);
+        }
     }
 
     #[test]
@@ -452,7 +532,7 @@ mod tests {
         backlog.end(false);
         backlog.close();
         assert_eq!(train(&mut backlog), Err(Undeclared));
-        assert!(backlog.has_batches_to_return());
+        assert!(backlog.is_idle());
         assert!(train(&mut backlog).is_ok(), "the program may go on with other data");
     }
 

@@ -205,12 +205,21 @@ impl StepState {
         self.on_nonfinite
     }
 
+    /// Prepares for a training loader that is about to join the job's task queue.
+    pub fn expect_loader(&self) {
+        if !self.backlog.carries_over() {
+            self.skip_held();
+        }
+    }
+
     /// Marks the start of a training loader. Until it ends, each push needs one of its steps.
     ///
     /// `look_ahead` is the number of batches that the program has fetched and not yet computed
     /// whenever it pushes. `None` stands for 0, and makes the loader check that.
     pub fn begin_loader(&mut self, steps: &Steps, look_ahead: Option<usize>) {
-        self.backlog = Backlog::new(look_ahead);
+        // A loader on the same queue has taken them over, and no other could return them.
+        self.skip_held();
+        self.backlog = self.backlog.followed_by(look_ahead);
         self.tasks = steps.tasks.as_ref().map(|(tasks, _)| tasks.clone());
         self.tasks.iter().for_each(|tasks| tasks.defer_skipped_steps());
     }
@@ -253,6 +262,9 @@ impl StepState {
             None => {
                 steps.finish()?;
                 self.backlog.end(steps.ends_on_best_model());
+                if !self.backlog.holds_batches() {
+                    self.skip_held();
+                }
                 Ok(Received::End)
             }
         }
@@ -279,7 +291,7 @@ impl StepState {
         let held = self.backlog.fetched_ahead();
         let is_assistant = matches!(steps.sharing(), Some(Sharing::Assistant(_)));
         let waits = self.tasks.as_ref().is_some_and(|tasks| tasks.validates_whole_epochs());
-        if held == 0 || is_assistant || !waits {
+        if held == 0 || !self.backlog.has_begun() || is_assistant || !waits {
             return Ok(0);
         }
         let metrics = MetricsLogger::disabled();
@@ -383,14 +395,33 @@ impl StepState {
         self.tasks.as_ref().is_some_and(|tasks| tasks.finished_by() == self.job.session().id())
     }
 
-    /// Returns the batches that the program will no longer train to the job. Call it after a loader
-    /// was left, or the program has failed. It has no effect while a loader runs.
+    /// Returns the batches that no push has covered to the job, if the program has left the latest
+    /// training loader before its end. The loader's [`Steps`] must have been dropped.
     pub fn return_untrained(&mut self) {
-        if let Some(tasks) = self.tasks.take_if(|_| self.backlog.has_batches_to_return())
-            && let Err(error) = tasks.reopen_untrained(self.job.connection())
-        {
-            tracing::warn!("cannot return the last batches, so this epoch skips them: {error}");
+        if let Some(tasks) = self.tasks.take_if(|_| self.backlog.is_idle()) {
+            tasks.return_unpushed(self.job.connection());
         }
+    }
+
+    /// Counts the batches that the program holds after the end of a loader as skipped. Returns true
+    /// if there were any.
+    fn skip_held(&self) -> bool {
+        let tasks = self.tasks.as_ref().filter(|_| self.backlog.has_ended());
+        tasks.is_some_and(|tasks| tasks.cover_unpushed(self.job.connection(), 0))
+    }
+
+    /// Ends the training of a program that has not failed. The batches that it still holds return
+    /// to the job if they are a declared look-ahead. Otherwise they count as skipped, and the
+    /// result is true, because a checkpoint since the loader's end has them as untrained.
+    ///
+    /// # Errors
+    /// Fails as [`ManualLoop::pause`] does.
+    pub fn finish(&mut self) -> Result<bool> {
+        self.end_manual()?;
+        if let Some(tasks) = self.tasks.take_if(|_| self.backlog.owes_steps()) {
+            tasks.return_unpushed(self.job.connection());
+        }
+        Ok(self.skip_held())
     }
 
     /// Returns true from the arrival of a training loader's step until its push.
@@ -554,7 +585,9 @@ impl StepState {
         let manual = self.manual()?;
         manual.push(samples, loss, tables, dense)?;
         let weights = ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect();
-        self.tasks.iter().for_each(|tasks| tasks.cover_released(coverage.held));
+        if let Some(tasks) = &self.tasks {
+            tasks.cover_unpushed(self.job.connection(), coverage.held);
+        }
         Ok(weights)
     }
 

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Advance, OUTSTANDING_MAX, TaskProgress, TaskQueue, WorkerLeases, task_number};
+use super::{
+    Advance, OUTSTANDING_MAX, TaskProgress, TaskQueue, ValidationSchedule, WorkerLeases,
+    task_number,
+};
 use crate::id::SessionId;
 use crate::sim_bugs::{Bug, planted};
 
@@ -39,6 +42,20 @@ impl TaskQueue {
         self.abandoned
     }
 
+    /// Returns the sessions whose end would reopen this queue, if it is finished.
+    #[must_use]
+    pub fn unpushed_sessions(&self) -> Vec<SessionId> {
+        if !self.is_finished() || self.has_chosen_model() {
+            return Vec::new();
+        }
+        let holders = self.workers.iter().filter(|(_, leases)| !leases.unpushed.is_empty());
+        holders.map(|(session, _)| session).collect()
+    }
+
+    fn has_chosen_model(&self) -> bool {
+        self.validation.stopped || self.validation.best.is_some()
+    }
+
     /// Makes the tasks of a session pending again.
     pub(super) fn abandon(&mut self, started: BTreeSet<u32>, ahead: BTreeSet<u32>) {
         let end = |&position| task_number(self.plan.tasks, self.epoch, position) + 1;
@@ -49,7 +66,9 @@ impl TaskQueue {
     /// Returns the tasks of a session that leaves, and records how far it has trained them.
     pub(super) fn hand_over(&mut self, session: SessionId, request: &Advance) {
         let (started, ahead) = self.workers.update(session, |leases| {
-            leases.unpushed.clear();
+            if !request.keeps_unpushed {
+                leases.unpushed.clear();
+            }
             (std::mem::take(&mut leases.started), std::mem::take(&mut leases.ahead))
         });
         if let Some(progress) = &request.unfinished
@@ -63,7 +82,9 @@ impl TaskQueue {
             self.record_report(progress.position, &request.stream);
         }
         self.abandon(started, ahead);
-        request.unpushed.iter().for_each(|task| self.reopen(task));
+        if !request.keeps_unpushed {
+            request.unpushed.iter().for_each(|task| self.reopen(task, request.validation.schedule));
+        }
     }
 
     /// Records that a task is done.
@@ -89,21 +110,22 @@ impl TaskQueue {
         }
     }
 
-    /// Makes the rest of a completed task pending again, as a part of the current epoch.
-    pub(super) fn reopen(&mut self, task: &UnpushedTask) {
+    /// Makes the rest of a completed task pending again, as a part of the current epoch. `schedule`
+    /// is that of the task's worker.
+    pub(super) fn reopen(&mut self, task: &UnpushedTask, schedule: Option<ValidationSchedule>) {
         let UnpushedTask { offset, rows, .. } = *task;
         let has_room = self.offsets.len() < OFFSETS_MAX
             && self.returned.len() + self.workers.leased() < OUTSTANDING_MAX;
         let Some(position) = self.current_position(task).filter(|_| has_room) else { return };
-        // A run that has chosen its best model must not train any further.
-        let has_chosen = self.validation.stopped || self.validation.best.is_some();
-        if self.is_finished() && !has_chosen {
+        // A run that has chosen its best model, or is choosing it, must not train any further.
+        let is_choosing = self.validation.is_held() && schedule.is_some_and(|own| own.at_end);
+        if self.is_exhausted() && !self.has_chosen_model() && !is_choosing {
             self.epoch -= 1;
             self.next = self.tasks();
             self.finished_by = None;
         }
         if !self.is_exhausted() && self.is_done(position) {
-            self.returned.insert(position);
+            self.abandon([position].into(), BTreeSet::new());
             self.offsets.insert(position, offset);
             self.totals.tasks = self.totals.tasks.saturating_sub(1);
             let untrained = rows.saturating_sub(offset);

@@ -172,6 +172,47 @@ fn offset_lasts_from_the_hand_over_until_the_task_is_done() {
     assert_eq!((restored.epoch(), restored.offset(0), restored.totals().samples), (1, 0, 10));
 }
 
+/// Returns a queue whose last task waits for a push of session 1, and that session's report.
+fn with_unpushed_last_task(schedule: Option<ValidationSchedule>) -> (TaskQueue, Advance) {
+    let mut queue = TaskQueue::new(plan(2, 1), 1);
+    let unpushed = vec![UnpushedTask { epoch: 0, position: 1, offset: 7, rows: 10 }];
+    let validation = ValidationRequest { schedule, ..ValidationRequest::default() };
+    let report = Advance { unpushed, validation, ..wants(0, 0) };
+    advance(&mut queue, 1, wants(2, 0));
+    advance(&mut queue, 1, Advance { done: done([0, 1]), ..report.clone() });
+    (queue, report)
+}
+
+#[test]
+fn unpushed_rows_outlast_the_loop_of_their_session() {
+    let (mut queue, report) = with_unpushed_last_task(None);
+    let leave = Advance { leave: true, keeps_unpushed: true, ..report };
+    advance(&mut queue, 1, leave.clone());
+    assert!(queue.is_finished());
+    assert_eq!(queue.unpushed_sessions(), [session(1)]);
+
+    let mut killed = queue.clone();
+    killed.release(session(1));
+    assert_eq!((killed.leased_and_pending(), killed.offset(1)), ((0, 1), 7));
+    assert_eq!((killed.floor(), killed.abandoned()), (1, 2));
+
+    advance(&mut queue, 1, Advance { unpushed: Vec::new(), ..leave });
+    assert!(queue.unpushed_sessions().is_empty());
+    queue.release(session(1));
+    assert!(queue.is_finished());
+}
+
+#[test]
+fn last_validation_reopens_unless_it_chooses_the_model() {
+    for at_end in [false, true] {
+        let schedule = ValidationSchedule { every_epochs: 1, at_end };
+        let (mut queue, _) = with_unpushed_last_task(Some(schedule));
+        assert!(queue.validation().is_held());
+        queue.release(session(1));
+        assert_eq!(queue.leased_and_pending(), (0, u32::from(!at_end)));
+    }
+}
+
 #[test]
 fn unpushed_rows_return_when_their_session_ends() {
     for (epochs, position) in [(1, 1), (2, 3)] {
@@ -461,6 +502,7 @@ fn random_request(task_queue: &TaskQueue, number: u64, seed: u64) -> Advance {
         returned: vec![below(40) as u32],
         step_us: 100 * below(6),
         leave: below(30) == 0,
+        keeps_unpushed: number == 2,
         waiting: below(3) == 0,
         unfinished: Some(TaskProgress { position: below(6) as u32, clock: 1, rows: below(9) }),
         unpushed: Vec::from_iter((below(4) == 0).then(|| UnpushedTask {
