@@ -520,7 +520,8 @@ impl Shard {
         }
         // A step that is trained again still consumes its sequence number, and waits for the
         // commit of the original.
-        if push.step.take_if(|step| self.state.dedup_table().marks.contains(step)).is_some() {
+        if self.state.dedup_table().marks.is_repeat(&push.steps) {
+            push.steps.clear();
             push.updates.clear();
         }
         let staleness = context.read.map(|read| self.staleness(read));

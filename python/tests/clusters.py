@@ -7,6 +7,7 @@ import re
 import subprocess
 import time
 import urllib.request
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -269,6 +270,30 @@ class Counter(torch.nn.Module):
             self.optimizer.zero_grad()
             (self.unused.sum() - self.table(torch.as_tensor(keys)).sum()).backward()
             self.optimizer.step()
+
+
+def steps_in_groups(
+    counter: Counter, batches: Iterable[downpour.Batch], look_ahead: int, group: int
+) -> Iterator[None]:
+    """Fetches `look_ahead` batches ahead, and accumulates `group` of them. Yields after a step."""
+
+    def delayed() -> Iterator[downpour.Batch]:
+        waiting: deque[downpour.Batch] = deque()
+        for batch in batches:
+            waiting.append(batch)
+            if len(waiting) > look_ahead:
+                yield waiting.popleft()
+        yield from waiting
+
+    count = 0
+    for count, batch in enumerate(delayed(), 1):
+        counter.table(batch["key"]).sum().neg().backward()
+        if count % group == 0:
+            counter.optimizer.step()
+            yield
+    if count % group:
+        counter.optimizer.step()
+        yield
 
 
 def push_late(slow: Counter, fast: Counter, times: int = 4, missed: int = 3) -> None:

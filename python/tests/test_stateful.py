@@ -28,6 +28,7 @@ from clusters import (
     export,
     push_late,
     run_psctl,
+    steps_in_groups,
     wait_until,
 )
 from hypothesis import HealthCheck, Phase, settings
@@ -188,6 +189,32 @@ class Lifecycle(RuleBasedStateMachine):
         self.join()
         for batch in self.job.loader(data, SCHEMA, size, **options):
             self.counter.push(batch["key"])
+        self.change({key: self.live.rows.get(key, 0) + 1 for key in KEYS})
+        self.forget_checkpoints_of_this_life()
+        self.record("own", self.job.save())
+
+    @rule(
+        fault=st.sampled_from(["evict", "restore", "lose a server"]),
+        mode=st.sampled_from(["async", "sync", "hybrid"]),
+        look_ahead=st.integers(0, 2),
+        groups=st.sampled_from([(1, 1), (2, 2), (2, 3), (3, 1), (3, 2)]),
+    )
+    def group_batches_across_a_fault(self, fault, mode, look_ahead, groups):
+        options = {"seed": next(self.numbers), "pipeline_depth": 1}
+
+        def start():
+            self.join()
+            self.job.consistency = mode
+            loader = self.job.loader({"key": list(KEYS)}, SCHEMA, 2, **options)
+            loader.look_ahead = look_ahead
+            return loader
+
+        with doomed(start()) as batches:
+            next(steps_in_groups(self.counter, batches, look_ahead, groups[0]))
+            self.fail(fault)
+        loader = start()
+        list(steps_in_groups(self.counter, loader, look_ahead, groups[1]))
+        self.job.consistency = "async"
         self.change({key: self.live.rows.get(key, 0) + 1 for key in KEYS})
         self.forget_checkpoints_of_this_life()
         self.record("own", self.job.save())

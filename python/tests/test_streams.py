@@ -201,8 +201,9 @@ def test_replayed_steps_are_applied_once(tmp_path, folder, is_stream):
             job = cluster.job(location)
             counter = Counter(job)
             with doomed(job.loader(data, SCHEMA, 4, pipeline_depth=1)) as batches:
-                for batch in itertools.islice(batches, 1 + 3 * index):
-                    counter.push(batch["key"])
+                # The loader leaves out the repeats that all shards would drop.
+                while sum(counts(job)) < 4 * (1 + 3 * index):
+                    counter.push(next(batches)["key"])
                 name = job.save()
                 counter.push(next(batches)["key"])
                 assert sum(counts(job)) == 4 * (2 + 3 * index)
@@ -403,7 +404,7 @@ def test_skipping_a_rewrite_still_knows_the_trained_files(tmp_path, folder):
         assert counts(job) == [1] * 8 + [0] * 8
 
 
-def test_accumulated_steps_are_repeated_but_never_lost(tmp_path, folder):
+def test_accumulation_leaves_out_the_applied_batches(tmp_path, folder):
     folder.add(key=KEYS)
     with Cluster(tmp_path) as cluster:
         job = cluster.job()
@@ -420,7 +421,8 @@ def test_accumulated_steps_are_repeated_but_never_lost(tmp_path, folder):
             if index % 2:
                 counter.optimizer.step()
                 counter.optimizer.zero_grad()
-        assert sorted(counts(job)) == [1] * 12 + [2] * 4
+        counter.optimizer.step()
+        assert counts(job) == [1] * 16
 
 
 @pytest.mark.parametrize("result", ["logits", "probabilities", "other"])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from clusters import JOB, KEYS, Cluster, Counter, counts, doomed
+from clusters import JOB, KEYS, Cluster, Counter, counts, doomed, steps_in_groups
 from support import DIM, INIT, SCHEMA, Net, loss_of, train, write_clicks
 
 import downpour
@@ -339,6 +339,31 @@ def test_workers_that_hold_batches_may_wait_for_each_other(cluster, job):
     with cluster.job(job.name, worker=1) as other, ThreadPoolExecutor() as pool:
         list(pool.map(work, [job, other]))
     assert counts(job, keys) == [1] * len(keys)
+
+
+def test_a_fault_repeats_no_record_of_any_loop(tmp_path):
+    loops = [("async", 0, 3, 2), ("async", 2, 1, 1), ("sync", 0, 1, 1), ("hybrid", 1, 2, 3)]
+    with Cluster(tmp_path) as cluster:
+
+        def start(mode, look_ahead, **options):
+            job = cluster.job(**options)
+            job.consistency = mode
+            counter = Counter(job)
+            loader = job.loader(RECORDS, KEY_SCHEMA, 2)
+            loader.look_ahead = look_ahead
+            return job, counter, loader
+
+        for mode, look_ahead, group, next_group in loops:
+            job, counter, loader = start(mode, look_ahead, fresh=True)
+            with doomed(loader) as batches:
+                next(steps_in_groups(counter, batches, look_ahead, group))
+                assert sum(counts(job)) == 2 * group
+                cluster.evict_workers()
+            cluster.leave()
+            job, counter, loader = start(mode, look_ahead)
+            list(steps_in_groups(counter, loader, look_ahead, next_group))
+            assert counts(job) == ONCE, mode
+            cluster.leave()
 
 
 def test_skipping_the_first_batches_is_not_fetching_ahead(cluster, job, clicks):

@@ -175,7 +175,8 @@ pub fn training(model: usize) -> Vec<v1::PushRequest> {
     ];
     let mut pushes =
         Vec::from_iter((1..).zip(updates).map(|(sequence, updates)| push(1, sequence, updates)));
-    pushes[1].step = Some(v1::TaskStep { run: 1, task: 2, rows: 4, floor: 1 });
+    let step = v1::TaskStep { run: 1, task: 2, rows: 4, floor: 1 };
+    pushes[1].steps = vec![step, v1::TaskStep { task: 3, ..step }];
     pushes
 }
 
@@ -192,7 +193,7 @@ pub fn apply(shard: &mut Shard, request: v1::PushRequest, headroom: u64) {
             clock: request.clock,
             rejection: None,
             updates: part.updates.into_iter().map(update).collect(),
-            step: request.step.map(Into::into),
+            steps: request.steps.iter().copied().map(Into::into).collect(),
         };
         let context = PushContext {
             epoch: shard.epoch(),

@@ -80,10 +80,11 @@ pub struct PushBatch<'a> {
     pub round: Option<StepRound>,
     /// The pull that the gradients were computed from. If set, servers measure their staleness.
     pub read: Option<Arc<PullPosition>>,
-    /// The step of a task that the gradients come from. If set, shards that have applied it ignore
-    /// the push. A session must push the steps of a task in order.
-    pub step: Option<TaskStep>,
-    /// Shards that record `step` even if the push has nothing for them.
+    /// The ranges of records that the gradients come from, one for each task and at most 512.
+    /// Shards that have applied all of them ignore the push. A session must push the steps of a
+    /// task in order.
+    pub steps: &'a [TaskStep],
+    /// Shards that record `steps` even if the push has nothing for them.
     pub marked_shards: &'a [ShardId],
     /// If set, receives the sequence numbers of the push.
     pub sequences: Option<PushSequences>,

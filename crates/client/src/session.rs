@@ -640,7 +640,7 @@ impl Session {
                 view_version,
                 read,
                 sequences: batch.sequences.clone(),
-                step: batch.step.map(Into::into),
+                steps: batch.steps.iter().copied().map(Into::into).collect(),
                 traceparent,
                 parts,
                 lanes,

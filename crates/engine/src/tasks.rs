@@ -42,7 +42,7 @@ use leases::{Grant, TaskLeases};
 use ledger::Ledger;
 pub(crate) use ledger::{StepEnd, TaskRows};
 pub(crate) use loops::{Loops, TrainProgress};
-pub(crate) use marks::KnownMarks;
+pub(crate) use marks::{KnownMarks, TaskMarks};
 use stream::StreamLeases;
 pub(crate) use stream::StreamTask;
 use watchdog::Watchdog;

@@ -9,6 +9,7 @@ use downpour_core::model::optimizer::PushRate;
 use downpour_core::model::spec::InvalidSpec;
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_core::protocol::clocks::CLOCK_MAX;
+use downpour_core::protocol::marks::PUSH_STEPS_MAX;
 
 use crate::pack::Pack;
 use crate::tensor::{KEY_BYTES, Keys};
@@ -31,11 +32,24 @@ pub fn push_request(request: &v1::PushRequest) -> Result<(), Invalid> {
             format!("is {}, which exceeds the limit of {CLOCK_MAX}", request.clock),
         ));
     }
+    task_steps(&request.steps)?;
     increasing("parts.shard", request.parts.iter().map(|part| part.shard))?;
     for part in &request.parts {
         required("parts.epoch", part.epoch)?;
         required("parts.sequence", part.sequence)?;
         updates(&part.updates)?;
+    }
+    Ok(())
+}
+
+/// Validates the steps of a push, a log record or a contribution.
+///
+/// # Errors
+/// Fails if there are too many.
+pub fn task_steps(steps: &[v1::TaskStep]) -> Result<(), Invalid> {
+    if steps.len() > PUSH_STEPS_MAX {
+        let problem = format!("has {} entries, and the limit is {PUSH_STEPS_MAX}", steps.len());
+        return Err(Invalid::new("steps", problem));
     }
     Ok(())
 }

@@ -312,7 +312,7 @@ impl Gather for v1::PushRequest {
         out.uint(6, self.clock);
         self.parts.iter().for_each(|part| out.message(7, part));
         out.bytes(8, &self.traceparent);
-        out.optional(9, self.step.as_ref());
+        self.steps.iter().for_each(|step| out.small(9, step));
     }
 }
 
@@ -426,7 +426,7 @@ impl Gather for v1::PushRecord {
         out.uint(3, self.clock);
         out.optional(4, self.rejection.as_ref());
         self.updates.iter().for_each(|update| out.message(5, update));
-        out.optional(6, self.step.as_ref());
+        self.steps.iter().for_each(|step| out.small(6, step));
     }
 }
 
@@ -579,7 +579,7 @@ mod tests {
             let parts = vec![part, v1::PushPart::default()];
             assert_same_encoding(&v1::PushRequest {
                 request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(),
-                step: Some(v1::TaskStep { run: job, task: clock, rows: 3, floor: 1 }),
+                steps: vec![v1::TaskStep { run: job, task: clock, rows: 3, floor: 1 }; 2],
             })?;
             let compressed = shard % 2 == 0;
             let rows = tensors.into_iter();
@@ -629,8 +629,9 @@ mod tests {
             });
             let rejection = rejected.then_some(v1::Rejection { reason: 3, variable: 1 });
             let updates = updates.chain([v1::ResolvedUpdate::default()]).collect();
-            let step = rejected.then_some(v1::TaskStep { run: lsn, task: clock, rows: 3, floor: 1 });
-            let push = v1::PushRecord { session, sequence: lsn, clock, rejection, updates, step };
+            let step = v1::TaskStep { run: lsn, task: clock, rows: 3, floor: 1 };
+            let steps = vec![step; 2 * usize::from(rejected)];
+            let push = v1::PushRecord { session, sequence: lsn, clock, rejection, updates, steps };
             let bodies = [
                 None,
                 Some(record::Body::Push(push)),

@@ -33,6 +33,8 @@ pub(crate) struct Lists {
     parts: u32,
     /// Message fields within a part.
     items: &'static [List],
+    /// The request's other message fields.
+    others: &'static [List],
 }
 
 /// A message field and the message fields nested in it.
@@ -46,12 +48,13 @@ const fn list(field: u32, inside: &'static [List]) -> List {
     List { field, inside }
 }
 
-pub(crate) const PULL: Lists = Lists { parts: 3, items: &[list(3, &[]), list(4, &[])] };
-pub(crate) const PUSH: Lists = Lists { parts: 7, items: &[list(4, &[])] };
+pub(crate) const PULL: Lists =
+    Lists { parts: 3, items: &[list(3, &[]), list(4, &[])], others: &[] };
+pub(crate) const PUSH: Lists = Lists { parts: 7, items: &[list(4, &[])], others: &[list(9, &[])] };
 /// Records, including push updates with their scalars, per-variable modes and end-of-round steps.
-pub(crate) const REPLICATE: Lists = Lists { parts: 3, items: &[list(5, RECORD)] };
+pub(crate) const REPLICATE: Lists = Lists { parts: 3, items: &[list(5, RECORD)], others: &[] };
 const RECORD: &[List] = &[
-    list(3, &[list(5, &[list(3, &[])])]),
+    list(3, &[list(5, &[list(3, &[])]), list(6, &[])]),
     list(4, &[]),
     list(72, &[list(2, &[list(3, &[])])]),
     list(73, &[list(2, &[])]),
@@ -64,8 +67,9 @@ pub(crate) const INSTALL_SNAPSHOT: Lists = Lists {
     items: &[
         list(1, &[list(4, &[list(30, TABLE)]), list(5, &[]), list(8, &[]), list(70, CLOCK_TABLE)]),
         list(2, &[list(1, &[list(4, &[])])]),
-        list(70, &[list(3, &[])]),
+        list(70, &[list(3, &[]), list(4, &[])]),
     ],
+    others: &[],
 };
 const TABLE: &[List] = &[list(4, &[]), list(5, &[])];
 const CLOCK_TABLE: &[List] = &[list(1, &[]), list(4, &[list(2, &[list(3, &[])])]), list(110, &[])];
@@ -95,6 +99,7 @@ impl Lists {
                 count(part, self.items, &mut items);
             }
         });
+        count(request, self.others, &mut items);
         let too_many =
             |what, max| Invalid::new("parts", format!("exceeds the limit of {max} {what}"));
         if parts > SHARDS_MAX as usize {
@@ -346,6 +351,19 @@ mod tests {
         };
         // A repeated occurrence of the field is merged, but allocates each time.
         request.encode_to_vec().repeat(chunks)
+    }
+
+    #[test]
+    fn ranges_of_a_push_count_wherever_they_travel() {
+        let steps = vec![v1::TaskStep::default(); ITEMS_MAX + 1];
+        let push = v1::PushRequest { steps: steps.clone(), ..Default::default() };
+        assert!(PUSH.check(&push.encode_to_vec()).is_err());
+
+        let push = v1::PushRecord { steps, ..Default::default() };
+        let record = v1::Record { body: Some(v1::record::Body::Push(push)), ..Default::default() };
+        let shards = vec![v1::ShardRecords { records: vec![record], ..Default::default() }];
+        let request = v1::ReplicateRequest { shards, ..Default::default() };
+        assert!(REPLICATE.check(&request.encode_to_vec()).is_err());
     }
 
     #[test]

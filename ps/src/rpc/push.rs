@@ -117,7 +117,7 @@ pub(crate) async fn apply(
         job: JobId(request.job),
         session: SessionId(request.session),
         clock: request.clock,
-        step: request.step,
+        steps: request.steps,
         view_version: request.view_version,
         for_this_incarnation: is_addressed_to(server.as_ref(), request.incarnation),
         traceparent: pending.span.traceparent(),
@@ -139,7 +139,7 @@ struct Header {
     job: JobId,
     session: SessionId,
     clock: u64,
-    step: Option<v1::TaskStep>,
+    steps: Vec<v1::TaskStep>,
     view_version: u64,
     for_this_incarnation: bool,
     /// The parent of the backups' spans.
@@ -173,7 +173,7 @@ impl Header {
             session: self.session,
             sequence: part.sequence,
             clock: self.clock,
-            step: self.step.map(Into::into),
+            steps: self.steps.iter().copied().map(Into::into).collect(),
             rejection: None,
             updates,
         };

@@ -172,6 +172,7 @@ impl Loader {
 
     fn load_contribution(&mut self, one: v1::SnapshotContribution) -> Result<(), Invalid> {
         validate::updates_in_order(&one.updates)?;
+        validate::task_steps(&one.steps)?;
         let update = |update: v1::Update| {
             let body = update
                 .body
@@ -180,7 +181,8 @@ impl Loader {
         };
         let rates = one.updates.iter().map(|one| (VariableId(one.variable), one.into())).collect();
         let updates = one.updates.into_iter().map(update).collect::<Result<_, Invalid>>()?;
-        let contribution = Contribution { round: one.round, updates, rates };
+        let steps = one.steps.into_iter().map(Into::into).collect();
+        let contribution = Contribution { round: one.round, updates, rates, steps };
         self.state.restore_contribution(SessionId(one.session), contribution)
     }
 

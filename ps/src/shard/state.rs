@@ -672,7 +672,7 @@ impl ShardState {
         }
         if push.rejection.is_none_or(|rejection| rejection.is_partial()) {
             self.clock = self.clock.max(push.clock);
-            push.step.iter().for_each(|step| self.dedup_table.marks.record(step));
+            self.mark_steps(push);
         }
         self.dedup_table.record(push.session, push.sequence, lsn, push.rejection);
         Ok(applied)

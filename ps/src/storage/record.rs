@@ -98,8 +98,8 @@ pub struct Push {
     pub rejection: Option<Rejection>,
     /// The updates. A variable appears in at most one of them.
     pub updates: Vec<Update>,
-    /// The step of a task that the updates come from.
-    pub step: Option<TaskStep>,
+    /// The ranges of records that the updates come from.
+    pub steps: Vec<TaskStep>,
 }
 
 /// The shard version that a pull returned. A client sends it with the gradients computed from that
@@ -470,7 +470,7 @@ impl From<&Push> for v1::PushRecord {
             clock: push.clock,
             rejection: push.rejection.map(Into::into),
             updates: push.updates.iter().map(Into::into).collect(),
-            step: push.step.map(Into::into),
+            steps: push.steps.iter().copied().map(Into::into).collect(),
         }
     }
 }
@@ -521,6 +521,7 @@ impl TryFrom<v1::PushRecord> for Push {
         if push.session == 0 || push.sequence == 0 {
             return Err(Invalid::new("record.push.sequence", "missing sequence or session"));
         }
+        validate::task_steps(&push.steps)?;
         validate::updates(push.updates.iter().filter_map(|resolved| resolved.update.as_ref()))?;
         let updates =
             push.updates.into_iter().map(Update::resolved).collect::<Result<Vec<_>, _>>()?;
@@ -532,7 +533,7 @@ impl TryFrom<v1::PushRecord> for Push {
             session: SessionId(push.session),
             sequence: push.sequence,
             clock: push.clock,
-            step: push.step.map(Into::into),
+            steps: push.steps.into_iter().map(Into::into).collect(),
             rejection,
             updates,
         })
@@ -583,7 +584,7 @@ mod tests {
             clock: 6,
             rejection: None,
             updates: vec![update],
-            step: None,
+            steps: Vec::new(),
         };
         let record = Record {
             lsn: Lsn::new(PrimaryEpoch(2), 1),
@@ -617,7 +618,7 @@ mod tests {
             clock: 2,
             rejection: None,
             updates: (1..).map(VariableId).zip(contributed).map(update).collect(),
-            step: None,
+            steps: Vec::new(),
         };
         let round = Round { number: 3, contributors: [SessionId(4), SessionId(9)].into() };
         let steps = vec![RoundStep { variable: VariableId(2), step: 5, scalars }];
@@ -674,7 +675,7 @@ mod tests {
                 clock: max,
                 rejection: None,
                 updates: resolved.collect(),
-                step: None,
+                steps: Vec::new(),
             };
             let body = Some(v1::record::Body::Push(push));
             let shard = v1::ShardRecords {

@@ -13,6 +13,7 @@ use downpour_core::model::optimizer::PushRate;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::ClosedSessions;
+use downpour_core::protocol::marks::TaskStep;
 use downpour_proto::tensor::Keys;
 use downpour_proto::{Invalid, v1};
 
@@ -47,6 +48,8 @@ pub(crate) struct Contribution {
     pub(crate) updates: Vec<(VariableId, Change)>,
     /// The latest learning rate inputs for each variable in `updates`.
     pub(crate) rates: BTreeMap<VariableId, PushRate>,
+    /// The ranges of records of the latest push.
+    pub(crate) steps: Vec<TaskStep>,
 }
 
 impl Contribution {
@@ -129,6 +132,20 @@ impl Contributions {
         }
     }
 
+    /// Records the ranges of records that the gradients which were just inserted come from.
+    pub(crate) fn set_steps(&mut self, session: SessionId, round: u64, steps: &[TaskStep]) {
+        if let Some(buffered) = self.sessions.get_mut(&session)
+            && buffered.round == round
+        {
+            buffered.steps = steps.to_vec();
+        }
+    }
+
+    /// Iterates over the ranges of records of the round's contributors.
+    pub(crate) fn steps(&self, round: &Round) -> impl Iterator<Item = &TaskStep> {
+        self.of_round(round).flat_map(|buffered| &buffered.steps)
+    }
+
     /// Returns the mean of the learning rate inputs that the round's contributors sent for a
     /// variable.
     pub(crate) fn rate(&self, round: &Round, variable: VariableId) -> PushRate {
@@ -196,7 +213,8 @@ impl Contributions {
 
     /// Writes the canonical encoding to `sink`, one word at a time.
     pub(crate) fn encode(&self, sink: &mut impl FnMut(u64)) {
-        for (session, Contribution { round, updates, rates }) in &self.sessions {
+        for (session, Contribution { round, updates, rates, steps }) in &self.sessions {
+            steps.iter().flat_map(|step| [step.run, step.task, step.rows]).for_each(&mut *sink);
             let bits = rates.values().flat_map(|rate| [rate.scale, rate.epoch].map(f32::to_bits));
             bits.for_each(|bits| sink(bits.into()));
             [session.0, *round, updates.len() as u64].into_iter().for_each(&mut *sink);
@@ -226,6 +244,7 @@ pub(crate) fn to_proto(
         session: session.0,
         round: contribution.round,
         updates: contribution.updates.iter().map(update).collect(),
+        steps: contribution.steps.iter().copied().map(Into::into).collect(),
     }
 }
 

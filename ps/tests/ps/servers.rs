@@ -458,7 +458,7 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
                 ..Default::default()
             }],
         }],
-        step: None,
+        steps: Vec::new(),
     };
     let record = |count: u64, body| v1::Record {
         lsn: 1 << 40 | count,

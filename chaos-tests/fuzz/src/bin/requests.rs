@@ -317,7 +317,7 @@ fn peer_requests(model: usize) -> [Vec<Request>; 2] {
     }
     let then_serve = |job, first| {
         let mut push = v1::PushRequest { job, ..job::training(model).remove(1) };
-        push.step = push.step.map(|step| v1::TaskStep { rows: 8, ..step });
+        push.steps.iter_mut().for_each(|step| step.rows = 8);
         (push.parts[0].epoch, push.parts[0].sequence) = (2, 6);
         let push = encoded(&push);
         let pull = pull(job, 2, job::raw_keys([3]));

@@ -147,7 +147,7 @@ struct Pending {
     view_version: u64,
     /// The pull that the gradients were computed from.
     read: Option<Arc<PullPosition>>,
-    step: Option<v1::TaskStep>,
+    steps: Vec<v1::TaskStep>,
     traceparent: Bytes,
     parts_left: usize,
     outcome: PushOutcome,
@@ -267,7 +267,7 @@ impl Outbox {
 
     /// Accepts a push that is not based on a pull.
     pub(crate) fn push(&mut self, clock: u64, view_version: u64, parts: Vec<OutPart>) -> PushId {
-        self.push_read(clock, view_version, None, None, Bytes::new(), parts)
+        self.push_read(clock, view_version, None, Vec::new(), Bytes::new(), parts)
     }
 
     /// Accepts a push and assigns each part the next sequence number of its shard.
@@ -276,7 +276,7 @@ impl Outbox {
         clock: u64,
         view_version: u64,
         read: Option<Arc<PullPosition>>,
-        step: Option<v1::TaskStep>,
+        steps: Vec<v1::TaskStep>,
         traceparent: Bytes,
         parts: Vec<OutPart>,
     ) -> PushId {
@@ -295,7 +295,7 @@ impl Outbox {
             clock,
             view_version,
             read,
-            step,
+            steps,
             traceparent,
             parts_left: parts.len(),
             outcome,
@@ -398,7 +398,7 @@ impl Outbox {
             incarnation: server.incarnation.0,
             view_version: pending.map_or(0, |pending| pending.view_version),
             clock: pending.map_or(0, |pending| pending.clock),
-            step: pending.and_then(|pending| pending.step),
+            steps: pending.map(|pending| pending.steps.clone()).unwrap_or_default(),
             parts: Vec::new(),
             traceparent: pending.map(|pending| pending.traceparent.clone()).unwrap_or_default(),
         };

@@ -48,7 +48,7 @@ pub(crate) struct Accepted {
     pub(crate) view_version: u64,
     pub(crate) read: Option<Arc<PullPosition>>,
     pub(crate) sequences: Option<PushSequences>,
-    pub(crate) step: Option<v1::TaskStep>,
+    pub(crate) steps: Vec<v1::TaskStep>,
     pub(crate) traceparent: Bytes,
     pub(crate) parts: Vec<OutPart>,
     /// The number of lanes that pulls use, so that a push is served by the thread that read its
@@ -199,8 +199,14 @@ impl Pusher {
                     sequences.0.lock().extend(parts.iter().map(next));
                 }
                 self.outbox.use_lanes(lanes);
-                let id =
-                    self.outbox.push_read(clock, view_version, read, push.step, traceparent, parts);
+                let id = self.outbox.push_read(
+                    clock,
+                    view_version,
+                    read,
+                    push.steps,
+                    traceparent,
+                    parts,
+                );
                 self.waiting.insert(id, (push.outcome, push.permit));
             }
             Input::Flush(done) => self.flushes.push((self.outbox.newest(), done)),

@@ -1,13 +1,13 @@
 //! Writes and reads many rows outside of training: assignments and scans.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use downpour_core::id::{ServerRef, ShardId, VariableId};
 use downpour_core::model::spec::{Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::dedup::RejectionReason;
-use downpour_core::protocol::marks::{RunMarks, TaskStep};
+use downpour_core::protocol::marks::{Marks, RunMarks, TaskStep};
 use downpour_core::routing::shard_of;
 use downpour_proto::tensor::Keys;
 use downpour_proto::v1;
@@ -63,20 +63,16 @@ impl Session {
     /// # Errors
     /// Fails as [`Session::push`] does.
     pub async fn mark(&self, step: TaskStep, shards: &[ShardId]) -> Result<(), Error> {
-        let batch = PushBatch { step: Some(step), marked_shards: shards, ..PushBatch::default() };
+        let batch = PushBatch { steps: &[step], marked_shards: shards, ..PushBatch::default() };
         assigned(self.push(&batch).await?).await
     }
 
-    /// Returns, for the tasks of `run` that may be unfinished, the numbers of rows up to which
-    /// shards have applied them. A session that is closed in `view_version` cannot change those.
+    /// Returns each shard's marks of `run`. A session that is closed in `view_version` cannot push
+    /// anything that they lack.
     ///
     /// # Errors
     /// Fails as [`Session::count_rows`] does.
-    pub async fn read_marks(
-        &self,
-        run: u64,
-        view_version: u64,
-    ) -> Result<BTreeMap<u64, BTreeSet<u64>>, Error> {
+    pub async fn read_marks(&self, run: u64, view_version: u64) -> Result<Vec<Marks>, Error> {
         let servers = Primaries::default();
         let read = |shard| {
             let send = move |mut primary: Primary| {
@@ -93,14 +89,13 @@ impl Session {
             servers.call(self, "read the progress of tasks", ShardId(shard), send)
         };
         let shards = futures::stream::iter(0..self.state().view.spec.shards);
-        let mut responses = shards.map(read).buffer_unordered(READS_IN_FLIGHT_MAX);
-        let mut by_task = BTreeMap::<u64, BTreeSet<u64>>::new();
+        let mut responses = shards.map(read).buffered(READS_IN_FLIGHT_MAX);
+        let mut by_shard = Vec::new();
         while let Some(response) = responses.next().await {
-            for (task, rows) in RunMarks::try_from(response?.marks.unwrap_or_default())?.rows {
-                by_task.entry(task).or_default().insert(rows);
-            }
+            let marks = response?.marks.map(RunMarks::try_from).transpose()?;
+            by_shard.push(Marks(Vec::from_iter(marks)));
         }
-        Ok(by_task)
+        Ok(by_shard)
     }
 
     /// Checks that a table and the servers have room to import the unique `keys`. Trained rows make

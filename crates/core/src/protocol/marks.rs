@@ -14,8 +14,10 @@ pub const RUNS_MAX: usize = 64;
 pub const MARKS_MAX: usize = 16_384;
 /// Maximum number of marks when a run begins. A checkpoint may span the start of the next few.
 const EARLIER_MARKS_MAX: usize = 3 * MARKS_MAX;
+/// Maximum number of [`TaskStep`]s of one push.
+pub const PUSH_STEPS_MAX: usize = 512;
 
-/// The place of a push in the job's data.
+/// The range of one task's rows that a push covers. It begins where the task's previous push ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskStep {
     /// See [`TaskQueue::run`](super::task_queue::TaskQueue::run).
@@ -51,6 +53,13 @@ impl Marks {
         applied >= Some(step.rows) && !planted(Bug::IgnoreMarks)
     }
 
+    /// Returns true if a push that covers `steps` has nothing new. A gradient cannot be divided, so
+    /// a push with any new rows is applied whole.
+    #[must_use]
+    pub fn is_repeat(&self, steps: &[TaskStep]) -> bool {
+        !steps.is_empty() && steps.iter().all(|step| self.contains(step))
+    }
+
     /// Returns the mark of a task, which is `u64::MAX` below the floor.
     #[must_use]
     pub fn applied_rows(&self, run: u64, task: u64) -> Option<u64> {
@@ -79,7 +88,8 @@ impl Marks {
             self.0.len() - 1
         });
         let marks = &mut self.0[index];
-        marks.rows.insert(step.task, step.rows);
+        let rows = marks.rows.entry(step.task).or_default();
+        *rows = step.rows.max(*rows);
         if step.floor > marks.floor {
             marks.floor = step.floor;
             marks.rows = marks.rows.split_off(&step.floor);
@@ -109,6 +119,17 @@ mod tests {
         for other in [step(1, 5, 21), step(1, 4, 10), step(1, 6, 10), step(2, 5, 10)] {
             assert!(!marks.contains(&other), "{other:?}");
         }
+    }
+
+    #[test]
+    fn a_push_is_a_repeat_only_if_all_its_ranges_are() {
+        let mut marks = Marks::default();
+        marks.record(&step(1, 5, 20));
+        marks.record(&step(1, 6, 10));
+        marks.record(&step(1, 5, 10));
+        assert!(marks.is_repeat(&[step(1, 5, 20), step(1, 6, 10)]), "a mark never falls");
+        assert!(!marks.is_repeat(&[step(1, 5, 20), step(1, 7, 10)]));
+        assert!(!marks.is_repeat(&[]));
     }
 
     #[test]

@@ -12,6 +12,16 @@ use downpour_features::Encoded;
 use super::{JaggedIndices, UniqueKeys, unique};
 use crate::spec::{Layout, TableHandle};
 
+/// The place of a batch in the job's tasks, and what a fault has left of an earlier push of it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BatchPlace {
+    pub(crate) step: TaskStep,
+    /// The numbers of the shards that have applied the batch.
+    pub(crate) applied_on: Vec<usize>,
+    /// Whether those are all shards.
+    pub(crate) is_applied: bool,
+}
+
 /// A batch whose keys are deduplicated but whose embeddings have not been pulled yet.
 #[derive(Clone, Debug)]
 pub(crate) struct PreparedBatch {
@@ -22,7 +32,7 @@ pub(crate) struct PreparedBatch {
     /// The job's progress through its data before this batch, in epochs.
     pub(crate) progress: f32,
     /// The place of the batch in the job's tasks, if shards can recognize it.
-    pub(crate) step: Option<TaskStep>,
+    pub(crate) place: Option<BatchPlace>,
     /// Whether the batch counts in the progressive validation of a stream.
     pub(crate) is_scored: bool,
     pub(crate) order: RowOrder,
@@ -70,7 +80,7 @@ impl PreparedBatch {
             encoded,
             epoch: 0,
             progress: 0.0,
-            step: None,
+            place: None,
             is_scored: false,
             order: RowOrder::default(),
             keys,

@@ -10,18 +10,21 @@ use downpour_core::protocol::task_queue::UNPUSHED_MAX;
 use downpour_proto::v1;
 
 /// The place of a batch in its task.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct TaskRows {
     pub(crate) epoch: u64,
     pub(crate) position: u32,
     pub(crate) rows: Range<u64>,
     pub(crate) ends_task: bool,
+    /// Whether all shards had applied these rows before a fault, so that they wait for no push.
+    pub(crate) is_applied: bool,
 }
 
 /// How a step has ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum StepEnd {
-    /// Its push was acknowledged. It covers all batches so far but the latest `held`.
+    /// Its push was acknowledged. It covers all batches so far but the latest `held` of those that
+    /// wait for a push.
     Pushed { held: usize },
     /// The caller moved on without a push.
     #[default]
@@ -57,16 +60,27 @@ impl Ledger {
     pub(super) fn end_step(&mut self, end: StepEnd, clock: u64) -> Vec<v1::TaskProgress> {
         self.clock = clock;
         self.waiting.extend(self.in_flight.pop_front());
-        let untrained = match end {
-            StepEnd::Pushed { held } => held,
-            StepEnd::Skipped if self.defers_skipped => return Vec::new(),
-            StepEnd::Skipped => 0,
+        let trained = match end {
+            StepEnd::Pushed { held } => self.cover(held),
+            StepEnd::Skipped if self.defers_skipped => {
+                self.waiting.iter().take_while(|batch| batch.is_applied).count()
+            }
+            StepEnd::Skipped => self.cover(0),
         };
-        let trained = (self.released.len() + self.waiting.len()).saturating_sub(untrained);
-        let reported = trained.min(self.released.len());
-        self.released.drain(..reported);
-        let batches = Vec::from_iter(self.waiting.drain(..trained - reported));
+        let batches = Vec::from_iter(self.waiting.drain(..trained));
         self.count(&batches)
+    }
+
+    /// Records a push that leaves `held` batches. Returns how many of the waiting ones it covers.
+    fn cover(&mut self, mut held: usize) -> usize {
+        let mut covered = self.waiting.len();
+        let newest_first = self.waiting.iter().enumerate().rev();
+        for (position, _) in newest_first.filter(|(_, batch)| !batch.is_applied).take(held) {
+            held -= 1;
+            covered = position;
+        }
+        self.cover_released(held);
+        covered
     }
 
     /// Counts the waiting batches early, if no step is in flight. Returns the tasks that are now
@@ -77,7 +91,7 @@ impl Ledger {
         }
         let batches = Vec::from_iter(self.waiting.drain(..));
         let done = self.count(&batches);
-        self.released.extend(batches);
+        self.released.extend(batches.into_iter().filter(|batch| !batch.is_applied));
         // Only a program that looks at its batches and never pushes gets beyond the limit.
         let ends = self.released.iter().enumerate().filter(|(_, batch)| batch.ends_task);
         if let Some((last_surplus, _)) = ends.rev().nth(UNPUSHED_MAX - 1) {
@@ -101,7 +115,8 @@ impl Ledger {
 
     /// Returns the number of whole tasks that wait for a push.
     pub(super) fn tasks_without_push(&self) -> usize {
-        self.released.iter().chain(&self.waiting).filter(|batch| batch.ends_task).count()
+        let is_counted = |batch: &&TaskRows| batch.ends_task && !batch.is_applied;
+        self.released.iter().chain(&self.waiting).filter(is_counted).count()
     }
 
     fn count(&mut self, batches: &[TaskRows]) -> Vec<v1::TaskProgress> {
@@ -154,12 +169,16 @@ mod tests {
 
     const PUSHED: StepEnd = Pushed { held: 0 };
 
+    fn batch(position: u32, rows: Range<u64>) -> TaskRows {
+        TaskRows { position, rows, ..TaskRows::default() }
+    }
+
     /// Reads a task of three batches of 10 rows. Returns the trained rows after each step.
     fn train(defers_skipped: bool, ends: [StepEnd; 3]) -> (Ledger, [u64; 3]) {
         let mut ledger = Ledger { defers_skipped, ..Ledger::default() };
         for end in [10, 20, 30] {
             let rows = end - 10..end;
-            ledger.admit(TaskRows { epoch: 2, position: 5, rows, ends_task: end == 30 });
+            ledger.admit(TaskRows { epoch: 2, ends_task: end == 30, ..batch(5, rows) });
         }
         let rows = ends.map(|end| {
             assert!(ledger.release().is_empty(), "a step is in flight");
@@ -178,11 +197,25 @@ mod tests {
     }
 
     #[test]
+    fn applied_batches_wait_only_for_earlier_ones() {
+        let mut ledger = Ledger { defers_skipped: true, ..Ledger::default() };
+        let mut end_step = |position, is_applied, end| {
+            ledger.admit(TaskRows { ends_task: true, is_applied, ..batch(position, 0..10) });
+            Vec::from_iter(ledger.end_step(end, 0).iter().map(|done| done.position))
+        };
+        assert_eq!(end_step(0, true, Skipped), [0]);
+        assert!(end_step(1, false, Skipped).is_empty());
+        assert!(end_step(2, true, Skipped).is_empty());
+        assert!(end_step(3, false, Pushed { held: 2 }).is_empty());
+        assert_eq!(end_step(4, false, Pushed { held: 2 }), [1, 2]);
+    }
+
+    #[test]
     fn long_accumulation_is_reopened_whole() {
         let mut ledger = Ledger { defers_skipped: true, ..Ledger::default() };
         for end in 1..=1000 {
             let rows = end - 1..end;
-            ledger.admit(TaskRows { epoch: 0, position: 5, rows, ends_task: end == 1000 });
+            ledger.admit(TaskRows { ends_task: end == 1000, ..batch(5, rows) });
             ledger.end_step(Skipped, 0);
         }
         ledger.release();
@@ -196,7 +229,7 @@ mod tests {
             let (mut ledger, _) = train(true, [PUSHED, Skipped, Skipped]);
             assert_eq!(ledger.release(), [v1::TaskProgress { position: 5, clock: 0, rows: 30 }]);
             assert_eq!(ledger.unfinished(), None);
-            ledger.admit(TaskRows { epoch: 3, position: 6, rows: 0..10, ends_task: false });
+            ledger.admit(TaskRows { epoch: 3, ..batch(6, 0..10) });
             assert!(ledger.end_step(if pushes { PUSHED } else { Skipped }, 1).is_empty());
             let task = v1::UnpushedTask { epoch: 2, position: 5, offset: 10, rows: 30 };
             assert_eq!(ledger.take_unpushed(), (!pushes).then_some(task).as_slice());

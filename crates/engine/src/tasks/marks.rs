@@ -3,14 +3,16 @@
 //! A shard applies or drops a push as a whole, so no batch may have rows on both sides of a mark.
 //! The worker that left the mark may have had another batch size, or selected other records.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use downpour_client::{Error as ClientError, Session};
+use downpour_core::protocol::marks::{Marks, TaskStep};
 use downpour_core::protocol::task_queue::{Plan, task_number};
 use downpour_proto::v1;
 use tokio::time::sleep;
 
 use super::{NextTask, REPORT_INTERVAL, State, Tasks};
+use crate::batch::BatchPlace;
 use crate::connection::{Cluster, Connection, with_session_error};
 use crate::{Error, Result};
 
@@ -19,29 +21,44 @@ pub(crate) struct KnownMarks {
     cluster: Cluster,
     session: Session,
     run: Option<u64>,
-    by_task: BTreeMap<u64, BTreeSet<u64>>,
+    by_shard: Vec<Marks>,
+}
+
+/// How far the shards have applied one task.
+pub(crate) struct TaskMarks {
+    /// The rows at which a batch must end.
+    pub(crate) ends: BTreeSet<u64>,
+    by_shard: Vec<Option<u64>>,
+}
+
+impl TaskMarks {
+    pub(crate) fn place_of(&self, step: TaskStep) -> BatchPlace {
+        let shards = 0..self.by_shard.len();
+        let applied_on = Vec::from_iter(shards.filter(|&at| self.by_shard[at] >= Some(step.rows)));
+        BatchPlace { step, is_applied: applied_on.len() == self.by_shard.len(), applied_on }
+    }
 }
 
 impl KnownMarks {
     pub(crate) fn new(connection: &Connection) -> Self {
         let cluster = connection.cluster().clone();
-        Self { cluster, session: connection.session().clone(), run: None, by_task: BTreeMap::new() }
+        Self { cluster, session: connection.session().clone(), run: None, by_shard: Vec::new() }
     }
 
-    /// Returns the rows of `task` at which a batch must end. The shards are asked once per run,
-    /// because they may be from a checkpoint, and again if another worker may have begun the task.
+    /// Returns the marks of `task`. The shards are asked once per run, because they may be from a
+    /// checkpoint, and again if another worker may have begun the task.
     pub(crate) fn of(
         &mut self,
         tasks: &Tasks,
         task: NextTask,
         origin: Option<v1::TaskOrigin>,
-    ) -> Result<BTreeSet<u64>> {
+    ) -> Result<TaskMarks> {
         let State { run, view_version, .. } = *tasks.state();
         let number = task_number(task.layout.tasks(), task.epoch, task.position);
         let (run, number) = origin.map_or((run, number), |origin| (origin.run, origin.task));
         // Once per value of `abandoned` would not do: a second fault need not raise it.
         if tasks.may_be_abandoned(task) || self.run != Some(run) {
-            self.by_task = self.cluster.block_on(async {
+            self.by_shard = self.cluster.block_on(async {
                 tokio::select! {
                     marks = read(&self.session, run, view_version) => marks,
                     () = closed(tasks) => Err(Error::Stopped),
@@ -49,7 +66,10 @@ impl KnownMarks {
             })??;
             self.run = Some(run);
         }
-        Ok(self.by_task.get(&number).cloned().unwrap_or_default())
+        let by_shard = self.by_shard.iter().map(|marks| marks.applied_rows(run, number));
+        let by_shard = Vec::from_iter(by_shard);
+        let ends = by_shard.iter().flatten().copied().filter(|&rows| rows < u64::MAX).collect();
+        Ok(TaskMarks { ends, by_shard })
     }
 }
 
@@ -74,15 +94,13 @@ pub(super) async fn with_begun_tasks(
         return Ok(plan);
     }
     let marks = read(session, known.run, session.state().view.version).await?;
-    let has_begun = marks.range(task_number(existing.tasks, known.epoch, 0)..).next().is_some();
+    let first_task = task_number(existing.tasks, known.epoch, 0);
+    let mut runs = marks.iter().filter_map(|marks| marks.of_run(known.run));
+    let has_begun = runs.any(|marks| marks.rows.range(first_task..).next().is_some());
     Ok(if has_begun { Plan { epochs: plan.epochs, ..existing } } else { plan })
 }
 
-async fn read(
-    session: &Session,
-    run: u64,
-    view_version: u64,
-) -> Result<BTreeMap<u64, BTreeSet<u64>>> {
+async fn read(session: &Session, run: u64, view_version: u64) -> Result<Vec<Marks>> {
     let marks = session.read_marks(run, view_version).await;
     with_session_error(session, marks.map_err(Error::from)).await
 }

@@ -29,13 +29,6 @@ pub(super) struct Coverage {
     pub(super) held: usize,
 }
 
-impl Coverage {
-    /// Returns true if the push has the gradients of the latest batch and of no other.
-    pub(super) fn is_latest_batch(self) -> bool {
-        self.batches == 1 && self.held == 0
-    }
-}
-
 /// What has become of a fetched batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Batch {
@@ -160,7 +153,8 @@ impl Backlog {
         Ok(())
     }
 
-    fn is_latest_delivered(&self) -> bool {
+    /// Returns true if the program has the latest batch, and no push has covered it.
+    pub(super) fn is_latest_delivered(&self) -> bool {
         self.unpushed.back() == Some(&Batch::Delivered)
     }
 
@@ -386,7 +380,7 @@ mod tests {
             fetch(&mut backlog, previous, 1).unwrap();
             assert!(backlog.is_latest_next() && !backlog.checks_lookups());
             backlog.compute();
-            assert!(backlog.push().unwrap().is_latest_batch());
+            assert_eq!(backlog.push(), Ok(Coverage { batches: 1, held: 0 }));
         }
         backlog.end(true);
         assert!(!backlog.is_step_void() && !backlog.holds_batches());
@@ -400,7 +394,6 @@ mod tests {
         learn(&mut backlog);
         let coverage = backlog.push().unwrap();
         assert_eq!(coverage, Coverage { batches: 2, held: 0 });
-        assert!(!coverage.is_latest_batch());
     }
 
     #[test]
@@ -431,7 +424,7 @@ mod tests {
         backlog.withhold();
         fetch(&mut backlog, 1, 1).unwrap();
         backlog.compute();
-        assert!(backlog.push().unwrap().is_latest_batch());
+        assert_eq!(backlog.push(), Ok(Coverage { batches: 1, held: 0 }));
     }
 
     #[test]

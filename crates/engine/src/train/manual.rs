@@ -8,6 +8,7 @@ use downpour_core::id::VariableId;
 use downpour_features::Encoded;
 use downpour_node::trace::Span;
 
+use super::covered::Covered;
 use super::metrics_log::MetricsLogger;
 use super::pipeline::{Push, PushStats, clock_after};
 use super::step::{Context, GradientSource, NOT_FINITE};
@@ -138,10 +139,22 @@ impl ManualLoop {
         table_gradients: Vec<TableGradient>,
         dense_gradients: Vec<(VariableId, Vec<f32>)>,
     ) -> Result<()> {
+        self.push_covering(Covered::default(), samples, loss, table_gradients, dense_gradients)
+    }
+
+    /// Like [`ManualLoop::push`], for gradients of batches that a loader has read.
+    pub(super) fn push_covering(
+        &mut self,
+        covered: Covered,
+        samples: u64,
+        loss: Option<f64>,
+        table_gradients: Vec<TableGradient>,
+        dense_gradients: Vec<(VariableId, Vec<f32>)>,
+    ) -> Result<()> {
         let sample = || traces::step(&self.context.session, self.returned..self.returned);
         let span = self.span.take().unwrap_or_else(sample);
         span.past_child("compute", self.returned..SystemTime::now());
-        let ended = self.end_step(&span, samples, loss, table_gradients, dense_gradients);
+        let ended = self.end_step(&span, covered, samples, loss, table_gradients, dense_gradients);
         self.returned = SystemTime::now();
         span.check(ended)
     }
@@ -149,6 +162,7 @@ impl ManualLoop {
     fn end_step(
         &mut self,
         span: &Span,
+        covered: Covered,
         samples: u64,
         loss: Option<f64>,
         table_gradients: Vec<TableGradient>,
@@ -166,7 +180,7 @@ impl ManualLoop {
         match self.context.check(source, loss, table_gradients, dense_gradients)? {
             Some(push) => {
                 let span = Span::client(&span.traceparent(), "push");
-                span.check(self.send(&push, &grant, &span))?;
+                span.check(self.send(&Push { covered, ..push }, &grant, &span))?;
             }
             None => span.fail(NOT_FINITE),
         }
@@ -208,7 +222,7 @@ impl ManualLoop {
         let session = self.context.session.clone();
         let round = grant.round(&session.state().view);
         // A stop signal must not interrupt this call, or only some shards would get the push.
-        let sent = push.send(&session, (round.as_ref(), false), None, self.pulled.clone(), span);
+        let sent = push.send(&session, (round.as_ref(), false), true, self.pulled.clone(), span);
         let ticket = self.job.cluster().block_on(sent)?;
         self.grant = None;
         let outcome = self.run(async |_| Ok(ticket?.await?.applied_to_known_keys()?))?;

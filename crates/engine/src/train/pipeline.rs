@@ -36,9 +36,8 @@ use downpour_client::{
     Clock, DenseCache, DenseTensor, PullOptions, PullPosition, PushBatch, PushOutcome, PushTicket,
     Ramp, RowGradients, Session, SharedFloats, Slot, StepRound, WorkGuard,
 };
-use downpour_core::id::VariableId;
+use downpour_core::id::{ShardId, VariableId};
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
-use downpour_core::protocol::marks::TaskStep;
 use downpour_node::trace::Span;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
@@ -46,6 +45,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use super::covered::Covered;
 use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
 use super::replay::{Basis, KeysInFlight, Receipt};
@@ -136,7 +136,7 @@ pub(crate) struct Push {
     pub(crate) summaries: BTreeMap<VariableId, Vec<f32>>,
     pub(crate) compresses: bool,
     pub(crate) missed_steps: u32,
-    pub(crate) step: Option<TaskStep>,
+    pub(crate) covered: Covered,
     /// See [`StepEnd::Pushed`].
     pub(crate) held: usize,
     pub(crate) lr_scales: LrScales,
@@ -375,13 +375,13 @@ impl TrainPipeline {
                         });
                         let span = Span::client(&step.span.traceparent(), "push");
                         // The mark of a step would make the shards drop the steps before it.
-                        let task_step = push.step.filter(|_| !scheduler.has_open_before(push.clock));
+                        let is_in_order = !scheduler.has_open_before(push.clock);
+                        let is_marked = is_in_order && !push.covered.steps.is_empty();
                         let kept_tasks = self.progress.keep_for_push();
-                        let is_too_late = task_step.is_some() && kept_tasks.is_none();
+                        let is_too_late = is_marked && kept_tasks.is_none();
                         let push = if is_too_late { push.without_gradients().into() } else { push };
-                        let task_step = task_step.filter(|_| !is_too_late);
                         let pulled = step.pulled.clone();
-                        let sent = push.send(&self.session, round, task_step, pulled, &span).await;
+                        let sent = push.send(&self.session, round, is_marked, pulled, &span).await;
                         let ticket = step.span.check(span.check(sent))?;
                         let receipt = replays.then(|| push.receipt.clone());
                         pushes.push(acknowledged((ticket, span), step, receipt, in_flight, kept_tasks));
@@ -450,12 +450,13 @@ impl Push {
     }
 
     /// Queues the gradients of the variables that are not frozen. A `retry` includes only those of
-    /// `round`, because the others were already applied.
+    /// `round`, because the others were already applied. The push names its records only if it
+    /// `is_marked`.
     pub(super) async fn send(
         &self,
         session: &Session,
         (round, retry): (Option<&StepRound>, bool),
-        step: Option<TaskStep>,
+        is_marked: bool,
         pulled: Arc<PullPosition>,
         span: &Span,
     ) -> Result<PushTicket> {
@@ -475,8 +476,11 @@ impl Push {
             variable: *variable,
             floats: gradients.into(),
         });
+        let marks_all = is_marked && self.covered.is_group;
+        let marked_shards = if marks_all { state.view.spec.shards } else { 0 };
+        let marked_shards = Vec::from_iter((0..marked_shards).map(ShardId));
         let batch = PushBatch {
-            marked_shards: &[],
+            marked_shards: &marked_shards,
             clock: self.clock,
             rows: rows.collect(),
             dense: dense.collect(),
@@ -484,8 +488,7 @@ impl Push {
             assignments: Vec::new(),
             round: round.cloned(),
             read: Some(pulled),
-            // A contribution takes effect only when its round ends, which it may never do.
-            step: step.filter(|_| round.is_none()),
+            steps: if is_marked { &self.covered.steps } else { &[] },
             sequences: Some(self.receipt.sequences.clone()),
             compresses: self.compresses,
             summaries: self.summaries.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),

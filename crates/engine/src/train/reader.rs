@@ -12,15 +12,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use downpour_core::protocol::marks::TaskStep;
 use downpour_data::{DataCheck, Dataset, EpochOptions, SplitOrder, TaskReader, read_epoch};
 use downpour_features::{Encoded, Schema};
 use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
-use crate::batch::PreparedBatch;
+use crate::batch::{BatchPlace, PreparedBatch};
 use crate::spec::{Layout, StreamSource};
-use crate::tasks::{KnownMarks, NextTask, ReadOptions, TaskRows, Tasks};
+use crate::tasks::{KnownMarks, NextTask, ReadOptions, TaskMarks, TaskRows, Tasks};
 use crate::warnings::Warnings;
 use crate::{Error, Result};
 pub(crate) use known_inputs::KnownInputs;
@@ -188,16 +187,18 @@ impl Reader {
         Ok(next)
     }
 
-    /// Waits until `batch` may be trained, and returns the step that its push names.
+    /// Waits until `batch` may be trained, and returns its place.
     fn admit(
         &self,
         shared: &Tasks,
-        batch: TaskRows,
-    ) -> std::result::Result<Option<TaskStep>, ReaderExit> {
-        let step = shared.step_of(&batch);
+        marks: &TaskMarks,
+        mut batch: TaskRows,
+    ) -> std::result::Result<Option<BatchPlace>, ReaderExit> {
+        let place = shared.step_of(&batch).map(|step| marks.place_of(step));
+        batch.is_applied = place.as_ref().is_some_and(|place| place.is_applied);
         // If the receiver is gone, the next send fails as well.
         let is_admitted = shared.admit_batch(batch, || _ = self.send(ReaderEvent::Pause));
-        if is_admitted { Ok(step) } else { Err(ReaderExit::LoopEnded) }
+        if is_admitted { Ok(place) } else { Err(ReaderExit::LoopEnded) }
     }
 
     fn prepare(&self, encoded: Encoded) -> PreparedBatch {
@@ -221,7 +222,7 @@ impl Reader {
         let is_aligned = |slot: u64| slot.is_multiple_of(batch_size as u64);
         let is_regular = is_aligned(task.layout.batch_size().into())
             && is_aligned(offset)
-            && marks.iter().copied().all(is_aligned);
+            && marks.ends.iter().copied().all(is_aligned);
         loop {
             let mut encoded = Encoded::empty(&self.layout.schema);
             let mut has_news = false;
@@ -229,7 +230,7 @@ impl Reader {
             let size = if is_regular {
                 batch_size
             } else {
-                let mark = marks.range(offset + 1..).next().copied().unwrap_or(u64::MAX);
+                let mark = marks.ends.range(offset + 1..).next().copied().unwrap_or(u64::MAX);
                 let available = reader.available(&mut observe)?.clamp(1, (mark - offset) as usize);
                 batch_rows(available, batch_size)
             };
@@ -249,14 +250,15 @@ impl Reader {
             // A batch grows beyond its size, and perhaps beyond a mark, to take skipped records.
             let start = offset;
             let end = start + encoded.slots() as u64;
-            let cuts = marks.range(start + 1..end).map(|mark| (mark - start) as usize);
+            let cuts = marks.ends.range(start + 1..end).map(|mark| (mark - start) as usize);
             let mut pieces = encoded.cut_at(&Vec::from_iter(cuts)).into_iter().peekable();
             while let Some((piece, piece_end)) = pieces.next() {
                 let rows = offset..start + piece_end as u64;
                 offset = rows.end;
                 let ends_task = !has_more && pieces.peek().is_none();
-                let step = self.admit(shared, TaskRows { epoch, position, rows, ends_task })?;
-                self.batch(epoch, piece, order, Some(shared), step)?;
+                let rows = TaskRows { epoch, position, rows, ends_task, is_applied: false };
+                let place = self.admit(shared, &marks, rows)?;
+                self.batch(epoch, piece, order, Some(shared), place)?;
             }
             offset = end;
             if !has_more {
@@ -271,7 +273,7 @@ impl Reader {
         encoded: Encoded,
         order: &SplitOrder,
         shared: Option<&Tasks>,
-        step: Option<TaskStep>,
+        place: Option<BatchPlace>,
     ) -> std::result::Result<(), ReaderExit> {
         if encoded.rows() == 0 {
             return Ok(());
@@ -280,7 +282,7 @@ impl Reader {
             self.progress.borrow_mut().advance((epoch, encoded.rows()), &*self.dataset, shared)?;
         let order = order.of(&encoded);
         let prepared = self.prepare(encoded);
-        self.send(ReaderEvent::Batch(PreparedBatch { epoch, progress, step, order, ..prepared }))
+        self.send(ReaderEvent::Batch(PreparedBatch { epoch, progress, place, order, ..prepared }))
     }
 
     fn send(&self, read: ReaderEvent) -> std::result::Result<(), ReaderExit> {

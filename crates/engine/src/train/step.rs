@@ -9,7 +9,6 @@ use bytes::Bytes;
 use downpour_client::{DenseCache, PullOptions, Session};
 use downpour_core::id::VariableId;
 use downpour_core::model::item_set;
-use downpour_core::protocol::marks::TaskStep;
 use downpour_data::RowOrder;
 use downpour_features::{Encoded, Objective, Pooling};
 use downpour_node::trace::Span;
@@ -17,13 +16,14 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::OnNonFinite;
+use super::covered::Covered;
 use super::loss_check::LossCheck;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
 use super::pulled_rows::PulledRows;
 use super::replay::PushReplayer;
 use crate::asynchrony::Asynchrony;
-use crate::batch::{Gather, PreparedBatch, Rows, TableGradient};
+use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, TableGradient};
 use crate::connection::InFlight;
 use crate::job::Job;
 use crate::spec::{Layout, TableHandle};
@@ -54,8 +54,9 @@ pub struct Step {
     epoch: u64,
     /// The progress through the data before this step, in epochs.
     progress: f32,
-    /// See [`PushBatch::step`](downpour_client::PushBatch::step).
-    pub(super) task_step: Option<TaskStep>,
+    pub(super) place: Option<BatchPlace>,
+    /// The records that the step's push names. By default, they are those of its batch.
+    pub(super) covered: Covered,
     /// The number of batches, up to this one, that the step's push does not cover.
     pub(super) held: usize,
     is_scored: bool,
@@ -271,7 +272,7 @@ impl Step {
             encoded: batch,
             epoch,
             progress,
-            step: task_step,
+            place,
             is_scored,
             order,
             keys,
@@ -304,7 +305,8 @@ impl Step {
             number,
             epoch,
             progress,
-            task_step,
+            covered: Covered::new(std::slice::from_ref(&place)),
+            place,
             held: 0,
             is_scored,
             order,
@@ -432,7 +434,7 @@ impl Step {
         }
         let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients);
         match self.guard.span.check(push)? {
-            Some(push) => self.guard.push(Push { step: self.task_step, held: self.held, ..push }),
+            Some(push) => self.guard.push(Push { covered: self.covered, held: self.held, ..push }),
             None => self.guard.span.fail(NOT_FINITE),
         }
         Ok(())

@@ -4,16 +4,17 @@
 //! [`StepState::lookup`] serves the model while it computes, and [`StepState::push`] returns the
 //! gradients. [`Backlog`] decides which batches they belong to.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use downpour_core::hash::{mix64, salt};
 use downpour_core::id::VariableId;
 
 use super::backlog::{Backlog, Fingerprints, Undeclared};
+use super::covered::{Covered, repeated_batches};
 use super::metrics_log::MetricsLogger;
 use super::{Event, ManualLoop, OnNonFinite, Sharing, Step, Steps};
-use crate::batch::{PADDING_KEY, RowCache, Selection, TableGradient};
+use crate::batch::{BatchPlace, PADDING_KEY, RowCache, Selection, TableGradient};
 use crate::job::Job;
 use crate::spec::TableHandle;
 use crate::tasks::Tasks;
@@ -152,6 +153,18 @@ fn fingerprints(step: &Step) -> Fingerprints {
     all
 }
 
+/// Leaves out the batches that all shards had applied before a fault. The program could accumulate
+/// them with new ones, and a shard cannot drop a part of a gradient. Their steps still count, so
+/// that schedules go on as they would have without the fault.
+fn next_unapplied(steps: &mut Steps) -> Result<Option<Event>> {
+    loop {
+        match steps.next_event()? {
+            Some(Event::Step(step)) if step.place.as_ref().is_some_and(|own| own.is_applied) => {}
+            event => return Ok(event),
+        }
+    }
+}
+
 impl From<Undeclared> for Error {
     fn from(_: Undeclared) -> Self {
         Self::usage(
@@ -175,6 +188,8 @@ pub struct StepState {
     /// The loader's current step, until it is pushed.
     step: Option<Step>,
     backlog: Backlog,
+    /// The places of the batches that the program has got and no push has covered, oldest first.
+    places: VecDeque<Option<BatchPlace>>,
     /// The tasks of the latest training loader, until its untrained batches are returned.
     tasks: Option<Arc<Tasks>>,
     /// The loop for steps outside a loader, once there has been one.
@@ -193,6 +208,7 @@ impl StepState {
             on_nonfinite,
             step: None,
             backlog: Backlog::default(),
+            places: VecDeque::new(),
             tasks: None,
             manual: None,
             job,
@@ -219,6 +235,9 @@ impl StepState {
     pub fn begin_loader(&mut self, steps: &Steps, look_ahead: Option<usize>) {
         // A loader on the same queue has taken them over, and no other could return them.
         self.skip_held();
+        if !self.backlog.carries_over() {
+            self.places.clear();
+        }
         self.backlog = self.backlog.followed_by(look_ahead);
         self.tasks = steps.tasks.as_ref().map(|(tasks, _)| tasks.clone());
         self.tasks.iter().for_each(|tasks| tasks.defer_skipped_steps());
@@ -244,9 +263,10 @@ impl StepState {
             tasks.check_accumulation()?;
         }
         self.step = None;
-        match steps.next_event()? {
+        match next_unapplied(steps)? {
             Some(Event::Step(mut step)) => {
                 self.backlog.deliver();
+                self.places.push_back(step.place.clone());
                 let parameters = self.load(&mut step);
                 let checks_lookups = self.backlog.checks_lookups();
                 let is_next = self.backlog.is_latest_next();
@@ -263,6 +283,7 @@ impl StepState {
                 steps.finish()?;
                 self.backlog.end(steps.ends_on_best_model());
                 if !self.backlog.holds_batches() {
+                    self.places.clear();
                     self.skip_held();
                 }
                 Ok(Received::End)
@@ -327,8 +348,9 @@ impl StepState {
 
     /// Records that the loader's current batch does not reach the program.
     pub fn withhold_batch(&mut self) {
-        if self.step.is_some() {
+        if self.step.is_some() && self.backlog.is_latest_delivered() {
             self.backlog.withhold();
+            self.places.pop_back();
         }
     }
 
@@ -337,8 +359,8 @@ impl StepState {
     pub fn reject_batch(&mut self) -> String {
         self.withhold_batch();
         let Some(step) = &self.step else { return String::new() };
-        if let Some((tasks, place)) = self.tasks.as_ref().zip(step.task_step) {
-            tasks.report_block(place.task as u32, 0, step.batch().rows() as u64, 0);
+        if let Some((tasks, place)) = self.tasks.as_ref().zip(step.place.as_ref()) {
+            tasks.report_block(place.step.task as u32, 0, step.batch().rows() as u64, 0);
         }
         let mut batch = step.batch().clone();
         batch.origins.sort_by(|one, other| (&one.split, one.row).cmp(&(&other.split, other.row)));
@@ -566,6 +588,7 @@ impl StepState {
         }
         self.observe(computation);
         let coverage = self.backlog.push().inspect_err(|_| self.return_untrained())?;
+        let covered = self.take_covered();
         let dense =
             Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
         // A gradient shows that its variable is trained, even if another worker leaves it frozen.
@@ -577,18 +600,36 @@ impl StepState {
                 step.samples = samples;
             }
             step.held = coverage.held;
-            // A shard may drop a push only if it has the gradients of this batch and no other.
-            step.task_step.take_if(|_| !coverage.is_latest_batch());
+            step.covered = covered;
             return step.push(loss, tables, dense).map(|()| None);
         }
         let ids = self.dense.clone();
         let manual = self.manual()?;
-        manual.push(samples, loss, tables, dense)?;
+        manual.push_covering(covered, samples, loss, tables, dense)?;
         let weights = ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect();
         if let Some(tasks) = &self.tasks {
             tasks.cover_unpushed(self.job.connection(), coverage.held);
         }
         Ok(weights)
+    }
+
+    /// Names the batches that the backlog has just counted as pushed.
+    fn take_covered(&mut self) -> Covered {
+        if self.backlog.is_idle() {
+            // They have returned to the job, and the gradients may be those of any other data.
+            self.places.clear();
+        }
+        let count = self.places.len().saturating_sub(self.backlog.delivered());
+        let places = Vec::from_iter(self.places.drain(..count));
+        let repeated = repeated_batches(&places);
+        if repeated > 0 {
+            tracing::warn!(
+                "some shards apply {repeated} of this step's {count} batches for the second time, \
+                 because a fault has left those on only these shards, and the step accumulates \
+                 them with other batches; no record is lost"
+            );
+        }
+        Covered::new(&places)
     }
 
     fn manual(&mut self) -> Result<&mut ManualLoop> {

@@ -130,6 +130,21 @@ impl ShardState {
         }
     }
 
+    /// Raises the marks for a push that was applied. A contribution takes effect only if its round
+    /// counts it, so its steps wait with it.
+    pub(super) fn mark_steps(&mut self, push: &Push) {
+        let round = push.updates.iter().find_map(|update| match update.change {
+            Change::Contribution { round, .. } => Some(round),
+            _ => None,
+        });
+        let is_late = push.rejection.is_some_and(|own| own.reason == RejectionReason::RoundOver);
+        match round {
+            _ if is_late => {}
+            Some(round) => self.contributions.set_steps(push.session, round, &push.steps),
+            None => push.steps.iter().for_each(|step| self.dedup_table.marks.record(step)),
+        }
+    }
+
     /// Restores a session's contribution to the open round from a snapshot.
     pub(crate) fn restore_contribution(
         &mut self,
@@ -189,6 +204,7 @@ impl ShardState {
             variable.steps = *step;
             variable.report(&mut applied);
         }
+        contributions.steps(round).for_each(|step| self.dedup_table.marks.record(step));
         self.contributions = contributions;
         self.contributions.end_round(round.number, self.dedup_table.closed());
         self.recount_reserved_bytes();

@@ -43,8 +43,14 @@ fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Opti
     let body = Some(v1::update::Body::Rows(update));
     let update =
         Update::unresolved(v1::Update { variable: 1, body, ..Default::default() }).expect("a body");
-    let push =
-        Push { session, sequence, clock, rejection: None, updates: vec![update], step: None };
+    let push = Push {
+        session,
+        sequence,
+        clock,
+        rejection: None,
+        updates: vec![update],
+        steps: Vec::new(),
+    };
     let (push, _) = state.resolve(push, u64::MAX);
     let learning_rate = push.updates.first().map(|update| update.runs[0].scalars.learning_rate);
     log(state, Body::Push(push));
@@ -119,7 +125,14 @@ fn compressed_gradients_are_checked_and_add_up_exactly() {
         let body = Some(v1::update::Body::Rows(rows));
         let update = v1::Update { variable: id.0, body, compressed: true, ..Default::default() };
         let updates = vec![Update::unresolved(update).expect("a body")];
-        Push { session: SessionId(1), sequence, clock: 0, rejection: None, updates, step: None }
+        Push {
+            session: SessionId(1),
+            sequence,
+            clock: 0,
+            rejection: None,
+            updates,
+            steps: Vec::new(),
+        }
     };
     for (sequence, gradient) in [(1, [1.0, 0.0]), (2, [0.0, 1.0 / 512.0])] {
         let (resolved, _) = state.resolve(push(sequence, &gradient), u64::MAX);
@@ -164,7 +177,14 @@ fn key_of_another_shard_is_neither_read_nor_written() {
             ..Default::default()
         };
         let updates = vec![Update::unresolved(update).expect("a body")];
-        Push { session: SessionId(1), sequence, clock: 0, rejection: None, updates, step: None }
+        Push {
+            session: SessionId(1),
+            sequence,
+            clock: 0,
+            rejection: None,
+            updates,
+            steps: Vec::new(),
+        }
     };
     log(&mut state, Body::Push(push(1, &[own])));
 
@@ -254,7 +274,7 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
                 clock: 0,
                 rejection: None,
                 updates,
-                step: None,
+                steps: Vec::new(),
             };
             let (push, _) = state.resolve(push, u64::MAX);
             assert_eq!(push.rejection, None);

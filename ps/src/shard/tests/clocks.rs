@@ -5,6 +5,7 @@ use downpour_core::cluster::view::JobView;
 use downpour_core::hash::{mix64, salt};
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_core::protocol::marks::TaskStep;
 use downpour_core::routing::shard_of;
 use proptest::prelude::*;
 
@@ -14,7 +15,7 @@ use super::*;
 use crate::shard::snapshot_loader::Loader;
 use crate::shard::state::Version;
 use crate::shard::{AdvanceOutcome, ClockReport, ClockStatus};
-use crate::storage::record::{Change, Update};
+use crate::storage::record::{Change, Push, Update};
 use downpour_proto::v1;
 
 const SYNC: Mode = Mode::Sync { backup_workers: 0 };
@@ -181,6 +182,37 @@ fn mode_change_applies_to_all_from_a_clock_not_yet_reached() {
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
     let mut pair = fail_over(pair);
     assert_eq!(selected(status_after(&mut pair[0], 2, 3, false)), (3, Consistency::all(SYNC)));
+}
+
+#[test]
+fn contribution_is_marked_only_when_its_round_counts_it() {
+    let mut pair = pair(1, &Consistency::all(SYNC));
+    let key = key_on(1, "counts", 1);
+    let step = |task| TaskStep { run: 1, task, rows: 8, floor: 0 };
+    let contribute = |shard: &mut Shard, session, round, tasks: &[u64]| {
+        let update = contribution(round, rows(COUNTS, 1, &[key], 1.0));
+        let steps = tasks.iter().copied().map(step).collect();
+        ticket(push(shard, Push { steps, ..push_of(SessionId(session), 1, vec![update]) }));
+    };
+    let end_round = |shard: &mut Shard, number, session| {
+        let round = Round { number, contributors: [SessionId(session)].into() };
+        shard.end_round(PrimaryEpoch(1), round, Contact::Leased).expect("applied");
+    };
+    let marked = |shard: &Shard| {
+        [0, 1, 2, 3].map(|task| shard.state().dedup_table().marks.contains(&step(task)))
+    };
+    contribute(&mut pair[0], 3, 1, &[0, 1]);
+    contribute(&mut pair[0], 4, 1, &[2]);
+    assert_eq!(marked(&pair[0]), [false; 4]);
+    end_round(&mut pair[0], 1, 3);
+    // This one is late, and the next one is a repeat.
+    contribute(&mut pair[0], 5, 1, &[3]);
+    contribute(&mut pair[0], 6, 2, &[0, 1]);
+    end_round(&mut pair[0], 2, 6);
+    sync(&mut pair);
+    for shard in &pair {
+        assert_eq!((marked(shard), value(shard, key)), ([true, true, false, false], 1.0));
+    }
 }
 
 #[test]
@@ -369,6 +401,7 @@ fn snapshot_taken_mid_round_ends_the_round_identically() {
         let mut one = v1::SnapshotContribution {
             session: 1,
             round: 9,
+            steps: Vec::new(),
             updates: vec![v1::Update {
                 variable: COUNTS.0,
                 body: Some((&rows(COUNTS, 1, &[key], 1.0).change).into()),

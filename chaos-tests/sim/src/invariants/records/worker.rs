@@ -240,7 +240,7 @@ impl<'a> Worker<'a> {
     async fn push(&self, keys: &[u64], step: TaskStep) -> Result<PushTicket> {
         let gradients = vec![-1.0; keys.len()];
         let rows = RowGradients { variable: self.variable, keys, gradients: (&gradients).into() };
-        let batch = PushBatch { rows: vec![rows], step: Some(step), ..PushBatch::default() };
+        let batch = PushBatch { rows: vec![rows], steps: &[step], ..PushBatch::default() };
         Ok(self.session.push(&batch).await?)
     }
 

@@ -164,7 +164,7 @@ impl<'a> StreamReader<'a> {
                 {
                     self.prefetched = self.fetch(upcoming)?;
                 }
-                let mark = marks.range(slot(first) + 1..).next().copied().unwrap_or(u64::MAX);
+                let mark = marks.ends.range(slot(first) + 1..).next().copied().unwrap_or(u64::MAX);
                 let available = unread.partition_point(|&row| slot(row) < mark);
                 let batch;
                 (batch, unread) = unread.split_at(batch_rows(available, batch_size));
@@ -173,8 +173,8 @@ impl<'a> StreamReader<'a> {
                 let encoded = block.rows.select(&self.reader.layout.schema, batch);
                 let rows = start..end;
                 let ends_task = unread.is_empty() && next.is_none();
-                let step =
-                    self.reader.admit(self.tasks, TaskRows { epoch, position, rows, ends_task })?;
+                let rows = TaskRows { epoch, position, rows, ends_task, is_applied: false };
+                let mut place = self.reader.admit(self.tasks, &marks, rows)?;
                 if is_scored {
                     self.tasks.expect_scores()?;
                 }
@@ -182,11 +182,14 @@ impl<'a> StreamReader<'a> {
                     RowOrder::position(position.into(), slots_before + indices[row] as u64)
                 };
                 let positions = batch.iter().map(locate).collect();
-                let order = RowOrder { data: step.map_or(0, |step| step.run), positions };
-                let step = step.map(|step| fetch.task.at_origin(step));
+                let data = place.as_ref().map_or(0, |place| place.step.run);
+                let order = RowOrder { data, positions };
+                if let Some(place) = &mut place {
+                    place.step = fetch.task.at_origin(place.step);
+                }
                 let prepared = self.reader.prepare(encoded);
                 self.reader.send(ReaderEvent::Batch(PreparedBatch {
-                    step,
+                    place,
                     is_scored,
                     order,
                     ..prepared

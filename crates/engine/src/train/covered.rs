@@ -1,0 +1,80 @@
+//! Names the records of a push, so that shards can drop a repeat (docs/internals/protocol.md 7.13).
+
+use downpour_core::protocol::marks::{PUSH_STEPS_MAX, TaskStep};
+
+use crate::batch::BatchPlace;
+
+/// The records that a push has the gradients of.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Covered {
+    /// One range for each task. Without any, shards always apply the push.
+    pub(super) steps: Vec<TaskStep>,
+    /// Whether the push has several batches. Even shards without any of their keys must then mark
+    /// them, so that the next worker can leave them out.
+    pub(super) is_group: bool,
+}
+
+impl Covered {
+    /// Names these batches, which are in the order of reading.
+    pub(super) fn new(batches: &[Option<BatchPlace>]) -> Self {
+        // A shard must not drop a batch that it cannot recognize together with the others.
+        if batches.iter().any(Option::is_none) {
+            return Self::default();
+        }
+        let mut steps: Vec<TaskStep> = Vec::new();
+        for &BatchPlace { step, .. } in batches.iter().flatten() {
+            match steps.last_mut() {
+                Some(last) if (last.run, last.task) == (step.run, step.task) => *last = step,
+                _ => steps.push(step),
+            }
+        }
+        if steps.len() > PUSH_STEPS_MAX {
+            tracing::warn!(
+                "a step covers more than {PUSH_STEPS_MAX} tasks, so a fault could repeat it; step \
+                 the optimizer more often"
+            );
+            return Self::default();
+        }
+        Self { steps, is_group: batches.len() > 1 }
+    }
+}
+
+/// Returns how many of a push's batches some shard applies for the second time, because it lacks
+/// another of them.
+pub(super) fn repeated_batches(batches: &[Option<BatchPlace>]) -> usize {
+    let has_all = |shard: &usize| {
+        batches.iter().all(|batch| batch.as_ref().is_some_and(|own| own.applied_on.contains(shard)))
+    };
+    batches.iter().flatten().filter(|batch| !batch.applied_on.iter().all(has_all)).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn step(task: u64, rows: u64) -> TaskStep {
+        TaskStep { run: 1, task, rows, floor: 0 }
+    }
+
+    fn place(step: TaskStep, applied_on: &[usize]) -> BatchPlace {
+        BatchPlace { step, applied_on: applied_on.to_vec(), is_applied: false }
+    }
+
+    #[test]
+    fn push_names_one_range_for_each_task() {
+        let mut batches = [step(4, 10), step(4, 20), step(2, 10)].map(|own| Some(place(own, &[])));
+        assert_eq!(Covered::new(&batches).steps, [step(4, 20), step(2, 10)]);
+        assert!(Covered::new(&batches).is_group && !Covered::new(&batches[..1]).is_group);
+        batches[1] = None;
+        assert!(Covered::new(&batches).steps.is_empty());
+    }
+
+    #[test]
+    fn only_another_grouping_repeats_a_partial_push() {
+        let applied_on = [&[0][..], &[0], &[]];
+        let batches = applied_on.map(|shards| Some(place(step(1, 10), shards)));
+        assert_eq!(repeated_batches(&batches[..2]), 0);
+        assert_eq!(repeated_batches(&batches[1..]), 1);
+        assert_eq!(repeated_batches(&batches), 2);
+    }
+}
