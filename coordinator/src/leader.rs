@@ -12,6 +12,7 @@ pub(crate) mod ownership;
 pub mod placer;
 pub mod reconciler;
 pub mod recovery;
+pub(crate) mod reshard;
 pub mod restore;
 pub mod retention;
 pub mod slow_servers;

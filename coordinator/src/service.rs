@@ -228,9 +228,11 @@ fn effective_lease_ms(option_ms: u64, committed_ms: u64) -> u64 {
 }
 
 impl Service {
+    /// Unless `shards` is 0, the job gets that many when the checkpoint completes.
     async fn begin_checkpoint(
         &self,
         request: v1::CreateCheckpointRequest,
+        shards: u32,
     ) -> Result<v1::CreateCheckpointResponse, Status> {
         let v1::CreateCheckpointRequest {
             job,
@@ -248,8 +250,14 @@ impl Service {
         }
         let nonce = crc32fast::hash(request_id.as_bytes());
         let clock = self.liveness.lock().clock(&self.handle.cluster(), job);
-        let start_request =
-            checkpointer::StartRequest { uri: &uri, incremental, nonce, clock, barrier_timeout_ms };
+        let start_request = checkpointer::StartRequest {
+            uri: &uri,
+            incremental,
+            nonce,
+            clock,
+            barrier_timeout_ms,
+            shards,
+        };
         let begun = checkpointer::begin(&self.handle, job, start_request).await;
         let (checkpoint, chain) = begun.map_err(|failure| self.failure(failure))?;
         Ok(v1::CreateCheckpointResponse { checkpoint: checkpoint.to_string(), chain })
@@ -323,6 +331,7 @@ impl Coordinator for Service {
             nonfinite,
             store_checks,
             links,
+            reshards,
         } = request.into_inner();
         let server = convert::server("server", server)?;
         let record_heartbeat = || self.liveness.lock().record_heartbeat(server, Instant::now());
@@ -357,6 +366,7 @@ impl Coordinator for Service {
         if let Some(links) = links {
             liveness.waits.record_links(server, links, Instant::now());
         }
+        liveness.reshards.insert(server, reshards);
         nonfinite.into_iter().for_each(|report| liveness.nonfinite.record(report));
         let store_checks = liveness.store_checks.exchange(server, store_checks);
         let lease_ms = self.lease_ms(&cluster);
@@ -544,7 +554,7 @@ impl Coordinator for Service {
         request: Request<v1::CreateCheckpointRequest>,
     ) -> RpcResult<v1::CreateCheckpointResponse> {
         let request = self.for_job(request, |request| request.job).await?;
-        self.begin_checkpoint(request).await.map(Response::new)
+        self.begin_checkpoint(request, 0).await.map(Response::new)
     }
 
     async fn report_saved(

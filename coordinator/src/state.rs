@@ -19,6 +19,7 @@
 //! - [`members`]: membership of the coordinator group.
 //! - [`deletions`]: checkpoint deletion and pins.
 //! - [`barriers`]: checkpoint barriers.
+//! - [`reshards`]: changes of the number of shards.
 //! - [`locations`]: a job's ownership and checkpoints in each location.
 //! - [`stopping`]: the shards of stopping servers.
 //! - [`versions`]: the protocol versions of clients and servers.
@@ -42,6 +43,7 @@ pub mod moves;
 mod nodes;
 mod optimizers;
 mod requests;
+mod reshards;
 pub mod routes;
 mod sessions;
 mod size;
@@ -305,6 +307,7 @@ impl State {
             Command::CloseSessions(sessions) => self.close_sessions(&sessions),
             Command::BeginCheckpoint(start) => self.begin_checkpoint(start),
             Command::ShardsSaved(job, name, saved) => self.shards_saved(job, &name, saved),
+            Command::PlaceReshard(job, name) => self.place_reshard(job, &name),
             Command::EndCheckpoint(end) => self.end_checkpoint(end),
             Command::CancelCheckpoint(job, name) => self.cancel_checkpoint(job, &name),
             Command::UpdateLocation(update) => self.update_location(update),

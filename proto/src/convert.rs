@@ -6,6 +6,7 @@ pub mod clock;
 pub mod delta;
 pub mod lifecycle;
 mod marks;
+mod reshard;
 mod storage;
 mod stream;
 mod task_queue;
@@ -415,6 +416,8 @@ pub fn job_view<'a>(
         attachments: (!is_default(&view.requests.attachments))
             .then(|| (&view.requests.attachments).into()),
         checkpoint: view.requests.checkpoint.as_ref().map(Into::into),
+        reshard: view.requests.reshard.as_ref().map(Into::into),
+        resharded_by: view.requests.resharded_by.clone(),
         restore: view.requests.restore.as_ref().map(Into::into),
         rollbacks: view.requests.rollbacks.iter().map(Into::into).collect(),
         paused: view.requests.paused,
@@ -457,6 +460,8 @@ impl TryFrom<v1::JobView> for JobView {
             requests: JobRequests {
                 attachments: view.attachments.unwrap_or_default().try_into()?,
                 checkpoint: view.checkpoint.map(Into::into),
+                reshard: view.reshard.map(TryInto::try_into).transpose()?,
+                resharded_by: view.resharded_by,
                 restore: view.restore.map(Into::into),
                 rollbacks: view.rollbacks.into_iter().map(Into::into).collect(),
                 paused: view.paused,

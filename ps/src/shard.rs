@@ -10,6 +10,7 @@
 //! [acknowledge](Shard::acked) it, and the push [settles](Shard::settle). Seeing a higher epoch
 //! from any source ends the primary epoch immediately.
 
+pub(crate) mod assembler;
 mod attachments;
 mod clocks;
 mod eviction;
@@ -379,7 +380,9 @@ impl Shard {
 
     /// Applies the coordinator's newest view of the job: its routes, variables and closed sessions.
     pub fn on_view(&mut self, view: Arc<JobView>) {
-        let route = view.route(self.id).cloned();
+        // After a reshard, the same number stands for other keys.
+        let is_replaced = view.requests.resharded_by != self.view.requests.resharded_by;
+        let route = view.route(self.id).filter(|_| !is_replaced).cloned();
         self.view = view;
         match route {
             Some(route) => self.on_route(&route),
@@ -394,7 +397,8 @@ impl Shard {
     /// view describes that epoch, because the shard may have been rolled back to a checkpoint.
     pub fn on_route(&mut self, route: &ShardRoute) {
         let known = (self.epoch, self.set_version);
-        if matches!(self.role, Role::Removed) || (route.epoch, route.set_version) < known {
+        let is_stale = (route.epoch, route.set_version) < known;
+        if matches!(self.role, Role::Removed) || is_stale || self.may_be_of_successor(route.epoch) {
             return;
         }
         let replica = route.in_sync.contains(&self.me);
@@ -447,6 +451,18 @@ impl Shard {
         }
         self.progress();
         self.request_transfer();
+    }
+
+    /// Returns true if `epoch` may belong to a new shard with this number, which only a later view
+    /// can tell (docs/internals/protocol.md 8.16).
+    fn may_be_of_successor(&self, epoch: PrimaryEpoch) -> bool {
+        self.view.route(self.id).is_some_and(|seen| seen.epoch.series() < epoch.series())
+    }
+
+    /// Returns true if this replica defers all pushes, because new shards will replace it.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.view.requests.is_sealed()
     }
 
     /// Requests that the replicas compare their state with this one after the next record.
@@ -505,6 +521,9 @@ impl Shard {
             }
             DedupVerdict::Gap { expected } => return PushOutcome::Gap { expected, rollback_epoch },
             DedupVerdict::Closed => return PushOutcome::SessionClosed,
+        }
+        if self.is_sealed() && !planted(Bug::PushAfterSeal) {
+            return PushOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
         }
         if self.too_few_in_sync() {
             return PushOutcome::NotServed(NotServed::Retry(RetryReason::TooFewInSync));

@@ -220,14 +220,15 @@ class Cluster:
                 Default for a new job: `DOWNPOUR_REPLICAS`, or 1.
             min_in_sync: The up-to-date copies that a shard needs to accept a push. With 2, training
                 waits instead of making an update that only one server has. Default: 1.
-            shards: The number of parts that every variable is split into. Default: 64.
+            shards: The number of parts that the variables of a new job are split into. An existing
+                or resumed job keeps its own, which only `psctl job reshard` changes. Default: 64.
             seed: The seed of the rows' initial values. A warm start takes its source's. Default: 0.
             worker: The index of this worker. Default: `worker_index()`.
             timeout: The seconds that a pull or a push may take, including any failover.
 
         Raises:
-            UsageError: `replicas`, `min_in_sync`, `shards` or `seed` differs from that of the
-                existing job, or an option of the warm start is set without `warm_start`.
+            UsageError: `replicas`, `min_in_sync` or `seed` differs from that of the existing job,
+                or an option of the warm start is set without `warm_start`.
         """
         _check.instance("name", name, str)
         worker = _environment.worker_index() if worker is None else worker

@@ -168,8 +168,8 @@ def test_failures_have_their_own_exceptions(cluster, job, tmp_path):
         cluster.open("absent")
     with pytest.raises(downpour.DownpourError, match=tmp_path.name):
         cluster.open("absent", checkpoint=tmp_path)
-    with pytest.raises(downpour.UsageError, match="shards"):
-        cluster.job(job.name, shards=5)
+    with pytest.raises(downpour.UsageError, match="seed"):
+        cluster.job(job.name, seed=5)
     with pytest.raises(downpour.UsageError, match='"t"'):
         job.optimizer(downpour.nn.Embedding("t", DIM + 1))
     with pytest.raises(downpour.ClusterTimeoutError, match=r"127\.0\.0\.1:1"):

@@ -148,8 +148,8 @@ def test_refused_resume_leaves_the_location_to_its_writer(tmp_path, location):
         model = Counter(job)
         model.push()
         job.save()
-        for options in [{"shards": 3}, {"warm_start": location}]:
-            with pytest.raises(downpour.DownpourError, match=r"shards|already has weights"):
+        for options in [{"seed": 3}, {"warm_start": location}]:
+            with pytest.raises(downpour.DownpourError, match=r"seed|already has weights"):
                 new.job(location, **options)
             model.push(times=2)
             job.save()

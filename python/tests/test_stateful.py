@@ -131,6 +131,9 @@ class Lifecycle(RuleBasedStateMachine):
     def join(self, **options):
         self.cluster.leave()
         options["compression"] = self.compression
+        if options.get("warm_start"):
+            # A position inside a task needs the number of shards that its checkpoint has.
+            options["shards"] = None
         self.job = self.cluster.job(self.own, replicas=self.replicas, keep_checkpoints=2, **options)
         self.counter = Counter(self.job, DIM)
         self.is_frozen = False
@@ -408,6 +411,17 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(setting=st.sampled_from(["--max-rows=1000", "--max-rows=100", "--expire-after=30d"]))
     def change_storage(self, setting):
         self.cluster.psctl("table", "set", JOB, "t", setting, "--yes")
+
+    @rule(choice=st.integers(0, 2))
+    def reshard(self, choice):
+        self.train(KEYS[::3])
+        present = self.cluster.describe()["shards"]
+        shards = [count for count in (3, 4, 5, 8) if count != present][choice]
+        self.cluster.psctl("job", "reshard", JOB, shards, "--to", self.own)
+        assert self.cluster.describe()["shards"] == shards
+        # The job was saved twice, which is all that retention keeps.
+        self.forget_checkpoints_of_this_life()
+        self.record("own", current(self.own))
 
     @rule(location=locations, full=st.booleans())
     def train_and_save(self, location, full):

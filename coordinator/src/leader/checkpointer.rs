@@ -24,13 +24,13 @@ use tracing::{info, warn};
 
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::liveness::Liveness;
-use crate::leader::ownership;
+use crate::leader::{ownership, reshard};
 use crate::raft::{Error as RaftError, Handle, unix_ms};
 use crate::state::checkpoints::missing;
 use crate::state::command::Body;
 use crate::state::command::deleting::{CHECKPOINTS_MAX, CheckpointEntry, CheckpointList};
 use crate::state::command::saving::{
-    BeginCheckpoint, ERROR_BYTES_MAX, EndCheckpoint, LocationChange,
+    BeginCheckpoint, ERROR_BYTES_MAX, EndCheckpoint, LocationChange, PlaceReshard,
 };
 use crate::state::deletions::CheckpointRef;
 use crate::state::{Cluster, Job};
@@ -289,7 +289,8 @@ fn due(
                 known.stalled > CHECKPOINT_TIMEOUT + storing
             }
         };
-        return match job.manifest().is_some() {
+        // Workers wait for new shards even after the old ones are saved.
+        return match job.manifest().is_some() && !(late && at_barrier) {
             true => Some(Action::Finish { late }),
             false => late.then_some(Action::Abort),
         };
@@ -321,7 +322,9 @@ async fn execute(
     match due {
         Action::Finish { late } => {
             let error =
-                match finish_or_time_out(late, Box::pin(finish(handle, id, completed))).await {
+                match finish_or_time_out(late, Box::pin(finish(handle, liveness, id, completed)))
+                    .await
+                {
                     Ok(None) => return Ok(()),
                     Ok(Some(error)) => error,
                     Err(Failure::Store(error)) if error.is_refusal() || error.is_full() => {
@@ -344,6 +347,8 @@ async fn execute(
             let refused = refusal(&liveness.lock(), job);
             let error = if let Some(problem) = refused {
                 problem
+            } else if shards.is_empty() {
+                "timed out loading the new shards".into()
             } else if awaited.is_empty() {
                 let failures = liveness.lock().file_failures(&job.view);
                 let why =
@@ -367,7 +372,14 @@ async fn execute(
             begin(
                 handle,
                 id,
-                StartRequest { uri: "", incremental, nonce, clock, barrier_timeout_ms: 0 },
+                StartRequest {
+                    uri: "",
+                    incremental,
+                    nonce,
+                    clock,
+                    barrier_timeout_ms: 0,
+                    shards: 0,
+                },
             )
             .await
             .map(drop)
@@ -457,6 +469,8 @@ pub struct StartRequest<'a> {
     pub clock: u64,
     /// See [`v1::CreateCheckpointRequest`].
     pub barrier_timeout_ms: u64,
+    /// See [`BeginCheckpoint::shards`].
+    pub shards: u32,
 }
 
 /// Commits the start of a checkpoint. Returns its name and the length of its base chain. A retry
@@ -469,7 +483,7 @@ pub async fn begin(
     id: JobId,
     request: StartRequest<'_>,
 ) -> Result<(CheckpointName, u32), Failure> {
-    let StartRequest { uri, incremental, nonce, clock, barrier_timeout_ms } = request;
+    let StartRequest { uri, incremental, nonce, clock, barrier_timeout_ms, shards } = request;
     let cluster = handle.read().await?;
     let job = cluster.job(id).ok_or(Failure::NoJob(id))?;
     if let Some(begun) = job.find_by_nonce(nonce) {
@@ -525,6 +539,7 @@ pub async fn begin(
         chain,
         clock,
         barrier_timeout_ms,
+        shards,
     };
     handle.propose(Body::BeginCheckpoint(begin)).await?;
     info!(job = %id, checkpoint = %name, uri, builds_on = length, "checkpoint started");
@@ -548,7 +563,7 @@ fn created_ms(job: &Job, now_ms: u64) -> u64 {
 }
 
 /// Returns the base for an incremental checkpoint. Returns `None`, which forces a full checkpoint,
-/// if one is due, or if the base or any of its own bases is deleted or damaged.
+/// if one is due, if the base has other shards, or if it or one of its bases is deleted or damaged.
 async fn base(
     repository: &Repository,
     job: &Job,
@@ -574,7 +589,8 @@ async fn base(
         None | Some(1) => is_heavy && chain.len() >= REQUESTED_CHAIN_MIN,
         Some(full_every) => chain.len() >= full_every as usize,
     };
-    Ok(chain.pop().filter(|manifest| !is_full && !was_skipped(job, manifest)))
+    let base = chain.pop().filter(|manifest| manifest.job.shards == job.view.spec.shards);
+    Ok(base.filter(|manifest| !is_full && !was_skipped(job, manifest)))
 }
 
 /// Returns true if a later rollback had to use an older checkpoint, so that this one is damaged.
@@ -588,9 +604,25 @@ fn was_skipped(job: &Job, manifest: &Manifest) -> bool {
 
 /// Writes the manifest, completes the checkpoint and requests retention. Confirms leadership first.
 /// A manifest written by an earlier leader is identical and therefore accepted.
-async fn finish(handle: &Handle, id: JobId, completed: &Completed) -> Result<(), Failure> {
+///
+/// A checkpoint for another number of shards completes only in a later call, once those are loaded.
+async fn finish(
+    handle: &Handle,
+    liveness: &Mutex<Liveness>,
+    id: JobId,
+    completed: &Completed,
+) -> Result<(), Failure> {
     let cluster = handle.read().await?;
     let Some(job) = cluster.job(id) else { return Ok(()) };
+    let new_shards = job.view.requests.reshard.as_ref();
+    if let Some(placed) = new_shards.filter(|new| !new.servers.is_empty()) {
+        let progress = reshard::progress(&liveness.lock(), job, placed);
+        match cluster.reshard_problem(job).map_or(progress, Err) {
+            Err(problem) => return end(handle, job, problem).await,
+            Ok((loaded, total)) if loaded < total => return Ok(()),
+            Ok(_) => {}
+        }
+    }
     let (Some(manifest), Some(checkpoint_spec)) = (job.manifest(), &job.view.requests.checkpoint)
     else {
         return Ok(());
@@ -605,6 +637,15 @@ async fn finish(handle: &Handle, id: JobId, completed: &Completed) -> Result<(),
     if ownership.epoch != manifest.writer_epoch {
         return end(handle, job, format!("the job had no valid ownership of {uri}; try again"))
             .await;
+    }
+    if let Some(unplaced) = new_shards.filter(|new| new.servers.is_empty()) {
+        let plan = reshard::plan(&cluster, &liveness.lock(), job, unplaced.shards);
+        if let Err(problem) = plan {
+            return end(handle, job, problem).await;
+        }
+        let place = PlaceReshard { job: id.0, checkpoint: manifest.checkpoint.to_string() };
+        handle.propose(Body::PlaceReshard(place)).await?;
+        return Ok(());
     }
     end(handle, job, String::new()).await?;
     // The checkpoint may have been aborted meanwhile and shards rolled back to the previous one,

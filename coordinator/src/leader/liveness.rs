@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::{JobId, ServerRef, SessionId, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, ServerRef, SessionId, ShardId};
 use downpour_proto::v1;
 
 use crate::leader::nonfinite::NonFiniteSteps;
@@ -53,6 +53,8 @@ pub struct Liveness {
     reports: BTreeMap<(JobId, ShardId), v1::ShardReport>,
     loads: BTreeMap<ServerRef, v1::NodeLoad>,
     file_failures: BTreeMap<ServerRef, Vec<v1::FileFailure>>,
+    /// How far each server has loaded the new shards of jobs.
+    pub reshards: BTreeMap<ServerRef, Vec<v1::ReshardReport>>,
     /// The non-finite steps that servers have reported.
     pub nonfinite: NonFiniteSteps,
     /// The checks of checkpoint locations that servers are asked to run.
@@ -102,6 +104,7 @@ impl Liveness {
             reports: BTreeMap::new(),
             loads: BTreeMap::new(),
             file_failures: BTreeMap::new(),
+            reshards: BTreeMap::new(),
             nonfinite: NonFiniteSteps::default(),
             store_checks: StoreChecks::default(),
             waits: ServerWaits::default(),
@@ -366,11 +369,16 @@ impl Liveness {
         }
         self.loads.retain(|server, _| newest(server));
         self.file_failures.retain(|server, _| newest(server));
+        self.reshards.retain(|server, _| newest(server));
         let is_open = |job: JobId, session| {
             cluster.job(job).is_some_and(|job| job.sessions.contains_key(&session))
         };
         self.sessions.retain(|session, renewal| is_open(renewal.job, *session));
-        self.reports.retain(|(job, _), _| cluster.jobs.contains_key(job));
+        // A report from another series of epochs may be about a shard from before a reshard.
+        self.reports.retain(|&(job, shard), report| {
+            let route = cluster.job(job).and_then(|job| job.view.route(shard));
+            route.is_some_and(|route| route.epoch.series() == PrimaryEpoch(report.epoch).series())
+        });
         let since = self.since;
         let sessions_since = self.sessions_since;
         let unresponsive =

@@ -181,8 +181,10 @@ async fn roll_back(
     };
     let job_name = &manifest.job.name;
     let name = &manifest.checkpoint;
-    if manifest.job.shards != spec.shards || manifest.job.seed != spec.seed {
-        let problem = format!("checkpoint {name} has a different shard count or seed than the job");
+    if !has_shards_of(job, &manifest) || manifest.job.seed != spec.seed {
+        let problem = format!(
+            "checkpoint {name} has other shards or another seed than the job; restore the whole job"
+        );
         return Err(Failure::Invalid(problem));
     }
     if let Some(missing) = job.initialized_since(&manifest.initialized) {
@@ -222,6 +224,7 @@ async fn roll_back(
                 name: spec.name.clone(),
                 replace: true,
                 replicas: spec.replicas,
+                shards: spec.shards,
                 if_version: job.view.version,
                 temporary: job.view.requests.temporary,
                 ..v1::RestoreJobRequest::default()
@@ -240,7 +243,7 @@ async fn roll_back(
         job_name: job_name.into(),
         checkpoint: name.to_string(),
         instead_of: unusable.map(|_| checkpoint.into()),
-        epoch_min: epoch_after(&manifest).0,
+        epoch_min: epoch_after(&manifest, spec.shards).0,
         shards: recoveries.into_iter().map(ShardRecoveryEntry::from).collect(),
         properties: repository.restorable_properties(&manifest).await?,
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
@@ -250,6 +253,17 @@ async fn roll_back(
     handle.propose(Body::Rollback(command)).await?;
     info!(job = %id, "rollback committed");
     Ok(())
+}
+
+/// Returns true if `manifest` holds the job's present shards, or those that they were made from.
+/// Only then do the sessions' sequence numbers continue its own.
+fn has_shards_of(job: &Job, manifest: &Manifest) -> bool {
+    let requests = &job.view.requests;
+    let name = manifest.checkpoint.as_str();
+    let is_origin = name == requests.resharded_by
+        || requests.restore.as_ref().is_some_and(|from| name == from.checkpoint);
+    name >= requests.resharded_by.as_str()
+        && (is_origin || manifest.job.shards == job.view.spec.shards)
 }
 
 /// Returns true if the job's run has tasks that `manifest` lacks, and a restored job would come to

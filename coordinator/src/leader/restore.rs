@@ -43,6 +43,7 @@ pub async fn command(
         name,
         replace,
         replicas,
+        shards,
         if_version,
         keep_task_queue,
         temporary,
@@ -106,6 +107,9 @@ pub async fn command(
     if !name.is_empty() {
         spec.name = name;
     }
+    if shards > 0 {
+        spec.shards = shards;
+    }
     if replicas > 0 {
         spec.replicas = replicas;
         spec.min_in_sync = spec.min_in_sync.min(replicas);
@@ -140,7 +144,7 @@ pub async fn command(
         uri,
         job,
         checkpoint: manifest.checkpoint.to_string(),
-        epoch: epoch_after(manifest).0,
+        epoch: epoch_after(manifest, spec.shards).0,
     };
     let command = RestoreJob {
         spec: Some((&spec).into()),

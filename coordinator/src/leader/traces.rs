@@ -282,7 +282,8 @@ fn cause(job: &Job, shard: ShardId, old: Option<&ShardRoute>, new: &ShardRoute) 
     if !new.lost() && restore.is_some_and(|restore| restore.epoch == new.epoch) {
         return Some(Cause::Restore(job.view.job));
     }
-    let primary = old?.primary?;
+    // The shard of a reshard only shares its number with the old one.
+    let primary = old.filter(|old| old.epoch.series() == new.epoch.series())?.primary?;
     let stays = new.in_sync.contains(&primary);
     Some(if stays { Cause::Switchover(primary) } else { Cause::Failover(primary) })
 }

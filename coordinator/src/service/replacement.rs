@@ -13,7 +13,8 @@ use tonic::{Code, Status};
 use tracing::info;
 
 use super::{LONG_POLL, Service, access, random};
-use crate::leader::{ownership, restore};
+use crate::leader::{ownership, reshard, restore};
+use crate::raft::Error as RaftError;
 use crate::state::Job;
 use crate::state::command::Body;
 use crate::state::command::lifecycle::ReplaceJob;
@@ -93,10 +94,41 @@ impl Service {
                     request_id: random().to_string(),
                     barrier_timeout_ms: 0,
                 };
-                self.begin_checkpoint(request).await.map(|_| None)
+                self.begin_checkpoint(request, 0).await.map(|_| None)
             }
+            (Step::Reshard, Some(job)) => self.reshard(situation, job).await,
             _ => Ok(None),
         }
+    }
+
+    async fn reshard(&self, situation: &Situation<'_>, job: &Job) -> Taken {
+        let Some(Goal::Shards(wanted)) = &situation.wire.goal else { return Ok(None) };
+        let name = &situation.wire.name;
+        if situation.location().is_empty() {
+            return Err(Status::failed_precondition(format!(
+                "job {name:?} cannot be resharded: it has no checkpoint location; name one that \
+                 all servers can reach"
+            )));
+        }
+        let uri = self.writable(situation.location())?;
+        let checked = job.check_reshard(wanted.shards);
+        checked.map_err(|rejection| self.status(RaftError::Rejected(rejection)))?;
+        let plan = reshard::plan(&self.handle.cluster(), &self.liveness.lock(), job, wanted.shards);
+        let plan = plan.map_err(|problem| {
+            Status::failed_precondition(format!("job {name:?} cannot be resharded: {problem}"))
+        })?;
+        if wanted.dry_run {
+            let plan = Some(v1::ReshardPlan { location: uri, ..plan });
+            return Ok(Some(v1::ReplaceJobResponse { plan, ..Default::default() }));
+        }
+        let request = v1::CreateCheckpointRequest {
+            job: job.view.job.0,
+            uri,
+            incremental: true,
+            request_id: wanted.request_id.clone(),
+            barrier_timeout_ms: wanted.timeout_ms,
+        };
+        self.begin_checkpoint(request, wanted.shards).await.map(|_| None)
     }
 
     async fn replace(&self, caller: &Caller, situation: &Situation<'_>) -> Taken {

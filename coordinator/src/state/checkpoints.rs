@@ -6,6 +6,7 @@ use std::sync::Arc;
 use downpour_checkpoint::manifest::{Manifest, ShardEntry};
 use downpour_checkpoint::name::CheckpointName;
 use downpour_core::cluster::checkpoint::{BarrierState, JobRequests};
+use downpour_core::cluster::reshard::Reshard;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_core::model::spec::{Shape, Variable};
@@ -35,11 +36,21 @@ const AWAITED_BYTES: usize = 11;
 
 impl State {
     pub(super) fn begin_checkpoint(&mut self, start: CheckpointStart) -> Outcome {
-        let CheckpointStart { job: id, mut request, created_ms, chain, clock, barrier_timeout_ms } =
-            start;
+        let CheckpointStart {
+            job: id,
+            mut request,
+            created_ms,
+            chain,
+            clock,
+            barrier_timeout_ms,
+            shards: new_shards,
+        } = start;
         let job = self.job(id)?;
         let shards = job.view.spec.shards as usize;
         job.check_no_open_checkpoint()?;
+        if new_shards > 0 {
+            job.check_reshard(new_shards)?;
+        }
         if !request.newer_than.is_empty() && request.newer_than.len() != shards {
             let problem = format!(
                 "newer_than: must be empty or have one entry for each of the {shards} shards"
@@ -57,6 +68,7 @@ impl State {
         let sessions = awaited.len() * AWAITED_BYTES;
         self.check_size_limit(
             shards * SAVED_BYTES
+                + new_shards as usize * SHARD_BYTES
                 + job.dense.len() * INITIALIZED_BYTES
                 + properties
                 + tasks
@@ -92,6 +104,8 @@ impl State {
             ..v1::OpenCheckpoint::default()
         });
         job.view_mut().requests.checkpoint = Some(request);
+        job.view_mut().requests.reshard =
+            (new_shards > 0).then(|| Reshard { shards: new_shards, servers: Vec::new() });
         job.view_mut().version = version;
         self.capture(id);
         Ok(Reply::Done)
@@ -124,7 +138,9 @@ impl State {
                 open.saved.insert(slot, report);
             }
         }
-        if open.saved.len() == routes.len() && job.barrier() != BarrierState::None {
+        // For another number of shards, the workers wait until those are loaded.
+        let is_released = open.saved.len() == routes.len() && job.view.requests.reshard.is_none();
+        if is_released && job.barrier() != BarrierState::None {
             job.set_barrier(BarrierState::None, version);
         }
         Ok(Reply::Done)
@@ -142,15 +158,16 @@ impl State {
         {
             return Ok(Reply::Done);
         }
-        if end.error.is_empty() {
-            self.add_candidate(end.job);
+        let error = Some(end.error).filter(|error| !error.is_empty());
+        let error = error.or_else(|| self.cluster.reshard_problem(job));
+        self.job_mut(end.job).view_mut().version = version;
+        if let Some(error) = error {
+            self.abort_checkpoint(end.job, &error, Some(end.ended_ms));
+            return Ok(Reply::Done);
         }
-        let job = self.job_mut(end.job);
-        job.view_mut().version = version;
-        match end.error.is_empty() {
-            true => _ = job.end_checkpoint(String::new(), Some(end.ended_ms)),
-            false => self.abort_checkpoint(end.job, &end.error, Some(end.ended_ms)),
-        }
+        self.add_candidate(end.job);
+        self.switch_shards(end.job, end.checkpoint);
+        self.job_mut(end.job).end_checkpoint(String::new(), Some(end.ended_ms));
         Ok(Reply::Done)
     }
 
@@ -346,6 +363,7 @@ impl Job {
         let (open, request) =
             self.checkpoints.open.take().zip(self.view_mut().requests.checkpoint.take())?;
         self.view_mut().requests.attachments.saving.clear();
+        self.view_mut().requests.reshard = None;
         let checkpoint_ref =
             CheckpointRef::new(&request.uri, &*self.view.spec.name, &*request.checkpoint);
         let ended = v1::EndedCheckpoint {
@@ -490,12 +508,11 @@ impl Job {
     }
 }
 
-/// Returns the first primary epoch of a restored job. It exceeds all epochs in the checkpoint, so
-/// that no LSN is reused.
+/// Returns the first primary epoch of a restored job with `shards` shards. It exceeds all epochs in
+/// the loaded shards, so that no LSN is reused.
 #[must_use]
-pub fn epoch_after(manifest: &Manifest) -> PrimaryEpoch {
-    let seen = manifest.files.iter().map(|file| file.lsn.epoch().0).max();
-    PrimaryEpoch(seen.unwrap_or(0) + 1)
+pub fn epoch_after(manifest: &Manifest, shards: u32) -> PrimaryEpoch {
+    PrimaryEpoch(manifest.last_epoch(shards).0 + 1)
 }
 
 /// Returns the shards that are not saved yet.

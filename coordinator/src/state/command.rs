@@ -65,8 +65,8 @@ pub struct LoggedCommand {
     #[prost(
         oneof = "Body",
         tags = "65, 120, 130, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20, \
-                21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 60, 61, 62, 63, 70, 80, 81, 82, \
-                101, 102, 103"
+                21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 60, 61, 62, 63, 70, 80, 81, \
+                82, 101, 102, 103"
     )]
     pub body: Option<Body>,
     /// The proposer's wall-clock time, in milliseconds since the Unix epoch. Shown in the event
@@ -157,6 +157,8 @@ pub enum Body {
     EvictHolder(v1::AdvanceClaimRequest),
     #[prost(message, tag = "32")]
     ReplaceJob(ReplaceJob),
+    #[prost(message, tag = "33")]
+    PlaceReshard(saving::PlaceReshard),
     #[prost(message, tag = "80")]
     StartMember(v1::JoinRequest),
     #[prost(message, tag = "81")]
@@ -393,6 +395,8 @@ pub enum Command {
     BeginCheckpoint(CheckpointStart),
     /// Records shards that were saved for a checkpoint.
     ShardsSaved(JobId, String, Vec<v1::ShardSaved>),
+    /// Chooses the servers that load a job's new shards from the named checkpoint.
+    PlaceReshard(JobId, String),
     /// Completes or aborts a checkpoint.
     EndCheckpoint(CheckpointEnd),
     /// Aborts the named checkpoint if it is in progress.
@@ -605,6 +609,7 @@ impl TryFrom<Body> for Command {
                 check_checkpoint(&report.checkpoint)?;
                 Command::ShardsSaved(job, report.checkpoint, report.saved)
             }
+            Body::PlaceReshard(place) => Command::PlaceReshard(job(place.job)?, place.checkpoint),
             Body::EndCheckpoint(end) => Command::EndCheckpoint(end.try_into()?),
             Body::CancelCheckpoint(request) => {
                 check_checkpoint(&request.checkpoint)?;

@@ -308,8 +308,8 @@ pub(super) fn check_version(job: &Job, if_version: Option<u64>) -> Result<(), Re
     )))
 }
 
-/// Returns the route of a new shard. All replicas are empty and therefore in sync.
-fn first_route(servers: Vec<ServerRef>) -> ShardRoute {
+/// Returns the route of a new shard. All replicas start equal, and are therefore in sync.
+pub(super) fn first_route(servers: Vec<ServerRef>) -> ShardRoute {
     let primary = servers.first().copied();
     let mut in_sync = servers;
     in_sync.sort_unstable();

@@ -96,6 +96,8 @@ impl Job {
             + self.view.requests.checkpoint.as_ref().map_or(0, |open| {
                 self.view.shards.len() * SAVED_BYTES + open.newer_than.len() * size_of::<u64>()
             })
+            + self.view.requests.reshard.as_ref().map_or(0, |new| new.shards as usize * SHARD_BYTES)
+            + self.view.requests.resharded_by.len()
             + self.view.requests.rollbacks.iter().map(rollback_bytes).sum::<usize>()
             + self.view.requests.evicted.len() * EVICTED_BYTES
             + (self.view.requests.eviction_reasons.values())

@@ -7,6 +7,7 @@ mod lifecycle;
 mod lost;
 mod moves;
 mod operators;
+mod reshards;
 pub(crate) mod task_queues;
 
 use std::collections::BTreeMap;

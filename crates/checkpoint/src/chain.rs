@@ -77,13 +77,18 @@ impl Change {
 }
 
 impl Rows {
+    /// Returns the stamp of each row, in the order of [`Rows::iter`]. A block has none.
+    pub fn stamps(&self) -> impl Iterator<Item = RowStamp> {
+        let (stamps, _) = self.stamps.as_chunks();
+        self.keys.iter().filter_map(|&(position, _)| {
+            Some(RowStamp(u64::from_le_bytes(*stamps.get(position as usize)?)))
+        })
+    }
+
     /// Returns the keys of the rows that were imported.
     pub fn imported(&self) -> impl Iterator<Item = u64> {
-        let (stamps, _) = self.stamps.as_chunks();
-        self.keys.iter().filter_map(|&(position, key)| {
-            let stamp = RowStamp(u64::from_le_bytes(*stamps.get(position as usize)?));
-            stamp.is_imported().then_some(key)
-        })
+        let rows = self.keys.iter().zip(self.stamps());
+        rows.filter(|(_, stamp)| stamp.is_imported()).map(|(&(_, key), _)| key)
     }
 
     /// Returns each key with the little-endian floats of its row: the weights, followed by the
@@ -115,6 +120,8 @@ pub struct ChainReader {
     newer: BTreeMap<VariableId, HashSet<u64>>,
     /// The removals of the current file.
     removals: Vec<(VariableId, Vec<u64>)>,
+    /// The admission counts of the current file.
+    counts: BTreeMap<VariableId, Vec<u8>>,
 }
 
 impl ChainReader {
@@ -143,6 +150,7 @@ impl ChainReader {
             ahead: Vec::new().into_iter(),
             newer: BTreeMap::new(),
             removals: Vec::new(),
+            counts: BTreeMap::new(),
         })
     }
 
@@ -174,6 +182,7 @@ impl ChainReader {
     /// See [`Repository::open_file`].
     pub async fn open_next(&mut self) -> Result<bool, Error> {
         self.file = None;
+        self.counts.clear();
         if self.unopened.is_empty() {
             return Ok(false);
         }
@@ -196,6 +205,11 @@ impl ChainReader {
         self.file.as_ref()
     }
 
+    /// Takes the admission counts of each table in the open file, once all its rows are read.
+    pub fn take_counts(&mut self) -> BTreeMap<VariableId, Vec<u8>> {
+        std::mem::take(&mut self.counts)
+    }
+
     /// Returns the next rows of the open file that no newer file has replaced or removed, or `None`
     /// at its end. This blocks.
     ///
@@ -204,6 +218,10 @@ impl ChainReader {
     pub fn next_rows(&mut self) -> Result<Option<Rows>, Error> {
         let Some(file) = &mut self.file else { return Ok(None) };
         while let Some(piece) = file.next_piece()? {
+            if let Chunk::Keys(keys) = &piece {
+                let counts = self.counts.entry(VariableId(keys.variable)).or_default();
+                counts.extend_from_slice(&keys.counts);
+            }
             match Change::decode(piece) {
                 Some(Change::Written(mut rows)) => {
                     let newer = self.newer.entry(rows.variable).or_default();

@@ -36,6 +36,7 @@ mod progress;
 pub mod read;
 pub mod reference;
 pub mod repository;
+pub mod reshard;
 pub mod schedule;
 pub mod store;
 pub mod write;

@@ -164,6 +164,12 @@ impl Error {
         Error::invalid("variable", format!("job {job:?} has no variable {id}"))
     }
 
+    /// Returns the error for an operation that was addressed to shards that no longer exist.
+    pub(crate) fn resharded(what: &'static str) -> Self {
+        let message = "the job got another number of shards meanwhile; start again".into();
+        Error::Rejected { what, code: RejectionKind::Conflict, message }
+    }
+
     /// Returns how to recover from this error.
     #[must_use]
     pub fn retry(&self) -> Retry {

@@ -82,6 +82,7 @@ pub use control::coordinator::{Coordinators, Member};
 pub use control::replacement::Refusal;
 pub use control::state::{JobState, Route};
 pub use control::transfer::TransferCost;
+pub use control::watch::ShardCount;
 pub use downpour_proto::transport::tls;
 pub use downpour_proto::v1::SessionKind;
 pub use error::{Error, RejectionKind, Retry};
@@ -92,7 +93,9 @@ pub use pull::{PullOptions, TableRows};
 pub use push::assignment::{Assignment, Content};
 pub use push::context::{PullPosition, PushSequences, StepRound};
 pub use push::floats::{Floats, SharedFloats};
-pub use push::{DenseTensor, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients};
+pub use push::{
+    DenseTensor, MarkedShards, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients,
+};
 pub use session::barrier::WorkGuard;
 pub use session::bulk::{Page, RowCount, Scan};
 pub use session::claim::Claim;

@@ -75,7 +75,7 @@ pub(crate) struct Puller {
 
 /// The reason that a pull message failed.
 enum AttemptError {
-    /// One of its shards has a new primary epoch.
+    /// One of its shards has a new primary epoch, or no longer exists.
     Moved,
     Status(Status),
 }
@@ -86,12 +86,33 @@ impl Puller {
         &self,
         tables: &mut [TableRows<'_>],
         mut dense: Option<&mut DenseCache>,
-        options: PullOptions<'_>,
+        mut options: PullOptions<'_>,
     ) -> Result<PullPosition, Error> {
+        loop {
+            if let Some(pulled) = self.try_pull(tables, dense.as_deref_mut(), &mut options).await? {
+                return Ok(pulled);
+            }
+            // Some pieces of the state may be from the old shards.
+            options.state.iter_mut().for_each(|state| state.is_incomplete = true);
+        }
+    }
+
+    /// Pulls from the job's present shards. Returns `None` if a reshard replaces them meanwhile.
+    async fn try_pull(
+        &self,
+        tables: &mut [TableRows<'_>],
+        mut dense: Option<&mut DenseCache>,
+        options: &mut PullOptions<'_>,
+    ) -> Result<Option<PullPosition>, Error> {
         let mut changes = self.watched.subscribe();
         let mut ended = self.ended.subscribe();
-        let PullOptions { compresses, latest, state: mut optimizer_state, traceparent } = options;
+        let PullOptions { compresses, latest, .. } = *options;
+        let traceparent = &options.traceparent;
+        let mut optimizer_state = options.state.as_deref_mut();
         let job = self.watched.current();
+        if let Some(cache) = &mut dense {
+            cache.follow_reshard(&job.view, self.servers.message_bytes());
+        }
         for tensor in dense.iter_mut().flat_map(|cache| &mut cache.tensors) {
             let id = tensor.layout.variable;
             let has_slots = optimizer_state.as_ref().is_some_and(|state| state.wants_slots(id));
@@ -118,6 +139,9 @@ impl Puller {
         loop {
             if !work.is_empty() && retry_at <= Instant::now() {
                 let state = changes.borrow_and_update().clone();
+                if state.view.requests.resharded_by != job.view.requests.resharded_by {
+                    return Ok(None);
+                }
                 let bytes = self.servers.message_bytes();
                 let lanes = self.servers.lanes();
                 queue.extend(Plan::messages(&mut work, bytes, lanes, |shard| state.route(shard)));
@@ -138,7 +162,7 @@ impl Puller {
                 in_flight.push(self.send(message, request));
             }
             if in_flight.is_empty() && work.is_empty() {
-                return Ok(pulled);
+                return Ok(Some(pulled));
             }
             tokio::select! {
                 Some((message, response)) = in_flight.next() => {
@@ -200,7 +224,10 @@ impl Puller {
         };
         let moved = async {
             let newer = |state: &Arc<JobState>| {
-                message.parts.iter().any(|part| state.route(part.shard).epoch > part.epoch)
+                message.parts.iter().any(|part| {
+                    part.shard.0 >= state.view.spec.shards
+                        || state.route(part.shard).epoch > part.epoch
+                })
             };
             // An error means that the watch has stopped, so no route will change any more.
             if changes.wait_for(newer).await.is_err() {

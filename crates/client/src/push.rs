@@ -85,7 +85,7 @@ pub struct PushBatch<'a> {
     /// task in order.
     pub steps: &'a [TaskStep],
     /// Shards that record `steps` even if the push has nothing for them.
-    pub marked_shards: &'a [ShardId],
+    pub marked_shards: MarkedShards<'a>,
     /// If set, receives the sequence numbers of the push.
     pub sequences: Option<PushSequences>,
     /// Whether the gradients of large, trained variables are compressed. Those of a round never
@@ -112,6 +112,28 @@ impl PushBatch<'_> {
     /// Returns the learning rate inputs of a variable.
     pub(crate) fn rate(&self, variable: VariableId) -> PushRate {
         PushRate { scale: self.lr_scales.get(&variable).copied().unwrap_or(1.0), epoch: self.epoch }
+    }
+}
+
+/// The shards that get a push even if it has nothing for them.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum MarkedShards<'a> {
+    /// No shard.
+    #[default]
+    None,
+    /// These shards.
+    Listed(&'a [ShardId]),
+    /// Every shard that the job has when the push is sent, which may be after a reshard.
+    All,
+}
+
+impl MarkedShards<'_> {
+    pub(crate) fn contains(self, shard: ShardId) -> bool {
+        match self {
+            Self::None => false,
+            Self::Listed(shards) => shards.contains(&shard),
+            Self::All => true,
+        }
     }
 }
 

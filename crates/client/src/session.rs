@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::cluster::view::{JobView, NodeView};
-use downpour_core::id::{JobId, SessionId, ShardId, VariableId};
+use downpour_core::id::{JobId, SessionId, VariableId};
 use downpour_core::model::difference::Difference;
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec};
 use downpour_proto::v1::{self, SessionKind};
@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::control::state::JobState;
-use crate::control::watch::JobWatch;
+use crate::control::watch::{JobWatch, ShardCount};
 use crate::layout::dense::{DenseCache, Layouts};
 use crate::layout::partition::Arrangement;
 use crate::pull::{PullOptions, Puller, TableRows};
@@ -35,7 +35,6 @@ use crate::push::buffers::BufferPool;
 use crate::push::context::PullPosition;
 use crate::push::encode;
 use crate::push::encode::Encoder;
-use crate::push::outbox::Outbox;
 use crate::push::pusher::{Accepted, Input, Pusher};
 use crate::push::{PushBatch, PushTicket, RolledBack};
 use crate::session::barrier::{BarrierTask, WorkGuard, WorkTracker};
@@ -208,18 +207,10 @@ impl Session {
         let nodes = opened.nodes.into_iter().map(NodeView::try_from).collect::<Result<Vec<_>, _>>();
         let nodes = nodes.map_err(|invalid| protocol_error(invalid.to_string()))?;
 
-        let shards = (0..view.spec.shards).map(ShardId);
         let state = JobState::new(view, nodes);
         let primaries = state.primaries();
         let lanes = options.transport.lanes(primaries);
         let group_bytes = options.transport.message_bytes() * primaries;
-        let outbox = Outbox::new(
-            job,
-            id,
-            options.transport.message_bytes(),
-            lanes,
-            shards.map(|shard| state.route(shard)),
-        );
         let watched = JobWatch::new(state);
         let (ended, _) = watch::channel(None);
         let progress = Arc::new(Mutex::new(None));
@@ -238,7 +229,7 @@ impl Session {
         tasks.spawn(renew(renewals, job, id, renewal, report, ended.clone()));
         let servers = pull_servers.sibling();
         let pusher = Pusher::start(
-            outbox,
+            id,
             watched.clone(),
             servers,
             ended.clone(),
@@ -558,7 +549,13 @@ impl Session {
         ))
     }
 
-    /// Returns the most efficient key order for a table.
+    /// Returns the number of shards, which an operator may change while the session is open.
+    #[must_use]
+    pub fn shard_count(&self) -> ShardCount {
+        self.0.watched.shards.clone()
+    }
+
+    /// Returns the most efficient key order for a table, with the present number of shards.
     ///
     /// # Errors
     /// Fails if the job has no such table.
@@ -631,13 +628,12 @@ impl Session {
             sent_bytes += updates.map(v1::Update::encoded_len).sum::<usize>();
             let (outcome, pending) = oneshot::channel();
             let clock = batch.clock;
-            let view_version = state.view.version;
             let permit = Arc::clone(&permit);
             let read = batch.read.clone();
             let traceparent = batch.traceparent.clone();
             let accepted = Accepted {
                 clock,
-                view_version,
+                state: Arc::clone(&state),
                 read,
                 sequences: batch.sequences.clone(),
                 steps: batch.steps.iter().copied().map(Into::into).collect(),

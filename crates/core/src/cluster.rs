@@ -6,4 +6,5 @@ pub mod placement;
 pub mod priority;
 pub mod promotion_rate;
 pub mod rebalance;
+pub mod reshard;
 pub mod view;

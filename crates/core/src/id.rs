@@ -46,6 +46,24 @@ id!(
     PrimaryEpoch(u64)
 );
 
+impl PrimaryEpoch {
+    /// The number of epochs in a series.
+    const SERIES: u64 = 1000;
+
+    /// Returns the number of this epoch's series. The shards of a resharded job start in a new
+    /// series, so a process can tell that an epoch may belong to shards that it does not know yet.
+    #[must_use]
+    pub fn series(self) -> u64 {
+        self.0 / Self::SERIES
+    }
+
+    /// Returns the first epoch of the next series.
+    #[must_use]
+    pub fn next_series(self) -> Self {
+        Self((self.series() + 1) * Self::SERIES)
+    }
+}
+
 /// One incarnation of a server. Primaries and in-sync sets are expressed in these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ServerRef {

@@ -81,11 +81,15 @@ pub enum Bug {
     ReplaceUnderWorker,
     /// A slow server keeps the primaries whose replicas cannot move.
     KeepSlowPrimary,
+    /// A shard accepts pushes after it was saved for another number of shards.
+    PushAfterSeal,
+    /// A new shard is loaded from an incremental checkpoint without its base.
+    ReshardWithoutBase,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 37] = [
+    pub const ALL: [(&'static str, Bug); 39] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -123,6 +127,8 @@ impl Bug {
         ("write-into-checkpoint", Bug::WriteIntoCheckpoint),
         ("replace-under-worker", Bug::ReplaceUnderWorker),
         ("keep-slow-primary", Bug::KeepSlowPrimary),
+        ("push-after-seal", Bug::PushAfterSeal),
+        ("reshard-without-base", Bug::ReshardWithoutBase),
     ];
 }
 

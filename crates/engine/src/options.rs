@@ -28,10 +28,11 @@ pub struct JobOptions {
     /// The index of this worker, which is then listed as `worker-<index>`. Worker 0 is the chief.
     /// Default: 0.
     pub worker: Option<usize>,
-    /// The number of shards of every variable. This field and the next three cannot change, and
-    /// `None` accepts the value of an existing job. Default for a new job: 64.
+    /// The number of shards of a new job. An existing or resumed job keeps its own, which only
+    /// `psctl job reshard` changes. Default: 64.
     pub shards: Option<u32>,
-    /// The number of replicas per shard, including the primary. Default for a new job: 1.
+    /// The number of replicas per shard, including the primary. This field and the next two cannot
+    /// change, and `None` accepts the value of an existing job. Default for a new job: 1.
     pub replicas: Option<u32>,
     /// The number of in-sync replicas that a push needs. Default for a new job: 1.
     pub min_in_sync: Option<u32>,

@@ -98,8 +98,9 @@ impl Variables {
     }
 
     fn handle(&self, spec: &VariableSpec, id: VariableId) -> Result<TableHandle> {
-        let arrangement = self.connection.session().arrangement(id)?;
-        Ok(TableHandle::new(&spec.name, dim_of(spec), id, arrangement))
+        let session = self.connection.session();
+        let salt = session.arrangement(id)?.salt;
+        Ok(TableHandle::new(&spec.name, dim_of(spec), id, salt, session.shard_count()))
     }
 
     /// See [`Job::dense`](crate::Job::dense).

@@ -83,12 +83,17 @@ impl WatchedViews {
 
 fn apply(base: v1::JobView, delta: v1::JobDelta) -> Result<v1::JobView, Invalid> {
     let mut view = delta.view.unwrap_or_default();
-    if (delta.base_version, &view.spec) != (base.version, &base.spec) {
+    // Another number of shards changes every route.
+    let is_resharded = view.resharded_by != base.resharded_by;
+    if delta.base_version != base.version || (view.spec != base.spec && !is_resharded) {
         return Err(Invalid::new("deltas.base_version", "does not name the previous view"));
     }
-    for route in std::mem::replace(&mut view.shards, base.shards) {
-        let known = view.shards.get_mut(route.shard as usize);
-        *known.ok_or_else(|| Invalid::new("deltas.view.shards", "names an unknown shard"))? = route;
+    if !is_resharded {
+        let unknown = || Invalid::new("deltas.view.shards", "names an unknown shard");
+        for route in std::mem::replace(&mut view.shards, base.shards) {
+            let known = view.shards.get_mut(route.shard as usize);
+            *known.ok_or_else(unknown)? = route;
+        }
     }
     if delta.same_variables {
         view.variables = base.variables;

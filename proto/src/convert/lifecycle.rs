@@ -1,7 +1,7 @@
 //! Converts claims, replacements and the list of runs.
 
 use downpour_core::id::{JobId, SessionId};
-use downpour_core::model::spec::check_range;
+use downpour_core::model::spec::{SHARDS_MAX, check_range};
 use downpour_core::protocol::claims::{
     Action, Claim, Claimant, Claims, PARTS_MAX, Role, Standing, Work,
 };
@@ -127,6 +127,11 @@ impl<'a> TryFrom<&'a v1::ReplaceJobRequest> for Request<'a> {
             Wire::Fresh(_) => Goal::Fresh,
             Wire::ChiefsFresh(_) => Goal::ChiefsFresh,
             Wire::Loaded(_) => Goal::Loaded,
+            Wire::Shards(wanted) => {
+                check_range("shards", wanted.shards.into(), 1, SHARDS_MAX.into())?;
+                check_range("timeout_ms", wanted.timeout_ms, 1, u64::MAX)?;
+                Goal::Shards
+            }
         };
         Ok(Request {
             goal,
@@ -148,6 +153,7 @@ impl From<Obstacle> for v1::Obstacle {
             Obstacle::Load => Self::Load,
             Obstacle::Damage => Self::Damage,
             Obstacle::Save => Self::Save,
+            Obstacle::Checkpoint => Self::Checkpoint,
             Obstacle::Superseded => Self::Superseded,
         }
     }

@@ -1,9 +1,12 @@
 //! Checkpoints (docs/internals/protocol.md 8). [`take`] saves the shards for which this server is
-//! the primary, and [`restore`] loads shards from a checkpoint.
+//! the primary, and [`restore`] loads shards from a checkpoint. [`reshard`] loads the new shards of
+//! a job beside its old ones.
 
+pub(crate) mod assemble;
 pub(crate) mod checks;
 pub(crate) mod failures;
 pub(crate) mod loads;
+pub(crate) mod reshard;
 pub(crate) mod restore;
 pub(crate) mod take;
 

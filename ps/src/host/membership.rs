@@ -217,6 +217,7 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
             host.view(job).is_some_and(|view| !view.sessions.contains(session))
         });
         let store_checks = host.store_checks.results();
+        let reshards = host.new_shards.reports();
         let request = v1::HeartbeatRequest {
             server,
             reports,
@@ -225,6 +226,7 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
             nonfinite,
             store_checks,
             links,
+            reshards,
         };
         let calling = host.process.coordinators.call(time_limit, |mut client| {
             let request = request.clone();

@@ -31,6 +31,7 @@ use crate::config::Config;
 use crate::host::checkpoint::checks::StoreChecks;
 use crate::host::checkpoint::failures::FileFailures;
 use crate::host::checkpoint::loads::Loads;
+use crate::host::checkpoint::reshard::{self, NewShards};
 use crate::host::checkpoint::restore;
 use crate::host::coordinators::Coordinators;
 use crate::host::hosted::{Hosted, ShardKey};
@@ -72,6 +73,7 @@ pub(crate) struct ServerState {
     pub(crate) usage: MemoryUsage,
     pub(crate) peers: Peers,
     pub(crate) loads: Loads,
+    pub(crate) new_shards: NewShards,
     pub(crate) file_failures: FileFailures,
     pub(crate) store_checks: StoreChecks,
     pub(crate) nonfinite: NonFinitePushes,
@@ -103,6 +105,7 @@ impl ServerState {
             usage: MemoryUsage::default(),
             peers: Peers::default(),
             loads: Loads::new(),
+            new_shards: NewShards::default(),
             file_failures: FileFailures::default(),
             store_checks: StoreChecks::default(),
             nonfinite: NonFinitePushes::default(),
@@ -202,23 +205,48 @@ impl ServerState {
             info!(%job, "job deleted");
             StalenessMetrics::forget(&self.process.metrics, &view.spec.name);
         }
+        self.remove_replicas(job);
+        self.new_shards.discard(job);
+        self.dropped.retain(|key, _| key.job != job);
+    }
+
+    fn remove_replicas(self: &Arc<Self>, job: JobId) {
         self.rounds.forget(job);
         for hosted in self.all().into_iter().filter(|hosted| hosted.key.job == job) {
             self.with(&hosted, Shard::remove);
         }
-        self.dropped.retain(|key, _| key.job != job);
+    }
+
+    /// Replaces the replicas of a resharded job by the new shards that this server has loaded.
+    fn switch_shards(self: &Arc<Self>, view: &Arc<JobView>) {
+        self.remove_replicas(view.job);
+        let log_bytes_max = self.process.config.shard_log_bytes_max;
+        for (id, state) in self.new_shards.take(view) {
+            // This server may see the view so late that the shard has gone on without it.
+            let is_current = view.route(id).is_some_and(|route| route.in_sync.contains(&self.me))
+                && view.requests.rollback_epoch(id).is_none();
+            let key = ShardKey { job: view.job, shard: id };
+            if is_current && let Entry::Vacant(entry) = self.shards.entry(key) {
+                let shard = Shard::restored(self.me, id, log_bytes_max, Arc::clone(view), state);
+                self.dropped.remove(&key);
+                entry.insert(Hosted::new(key, shard, None));
+            }
+        }
     }
 
     /// Applies a new job view, creating replicas, changing their roles or dropping them.
     pub(crate) fn on_view(self: &Arc<Self>, view: JobView) {
         let view = Arc::new(view);
-        {
-            let mut jobs = self.jobs.write();
-            if jobs.get(&view.job).is_some_and(|known| known.version > view.version) {
-                return;
-            }
-            jobs.insert(view.job, Arc::clone(&view));
+        let known = self.view(view.job);
+        if known.as_ref().is_some_and(|known| known.version > view.version) {
+            return;
         }
+        // This comes first, because snapshots of the new shards are accepted with the view.
+        if known.is_some_and(|known| known.requests.resharded_by != view.requests.resharded_by) {
+            self.switch_shards(&view);
+        }
+        self.jobs.write().insert(view.job, Arc::clone(&view));
+        reshard::follow(self, &view);
         for (shard, route) in (0..).map(ShardId).zip(&view.shards) {
             let key = ShardKey { job: view.job, shard };
             if let Some(hosted) = self.hosted(key)
@@ -312,9 +340,10 @@ impl ServerState {
             }
             return;
         }
-        if let Some(epoch) = dropped {
+        // The shards of a resharded job never start empty.
+        if dropped.is_some() || !view.requests.resharded_by.is_empty() {
             // The primary gets no acknowledgments from this server and will remove the replica.
-            warn!(job = %key.job, shard = %key.shard, %epoch, route = %route.epoch,
+            warn!(job = %key.job, shard = %key.shard, ?dropped, route = %route.epoch,
                 "route lists a dropped replica as in sync; not recreating it");
             return;
         }

@@ -56,6 +56,9 @@ impl Shard {
     /// Handles a candidate's fence request: adopts `epoch`, rejects lower epochs permanently, and
     /// reports this replica's position.
     pub fn fence(&mut self, epoch: PrimaryEpoch, candidate: ServerRef) -> FenceResult {
+        if self.may_be_of_successor(epoch) {
+            return FenceResult { epoch: self.epoch, last: self.last(), not_ready: true };
+        }
         self.adopt(epoch, Some(candidate));
         // Each epoch has one primary, so no other server can be the candidate of an epoch that this
         // replica leads.

@@ -101,12 +101,7 @@ impl Loader {
     }
 
     fn start(&mut self, metadata: v1::SnapshotMetadata) -> Result<(), Invalid> {
-        let epoch =
-            |epoch: &v1::SnapshotEpoch| (PrimaryEpoch(epoch.epoch), Lsn(epoch.previous_lsn));
-        let epochs = metadata.epochs.iter().map(epoch).collect();
-        // An empty history is valid: a shard that was never written is transferred like any other.
-        let lineage = Lineage::restore(epochs, Lsn(metadata.lsn))
-            .ok_or_else(|| Invalid::new("metadata.epochs", "do not form a valid history"))?;
+        let lineage = lineage_of(&metadata)?;
         self.base = self.state.last();
         if lineage.last() < self.base || !lineage.contains(self.base) {
             return Err(Invalid::new("metadata.epochs", "do not continue the previous snapshot"));
@@ -218,6 +213,15 @@ impl Loader {
     fn check_in_history(&self, lsn: Lsn, field: &'static str) -> Result<(), Invalid> {
         check_in_history(self.state.lineage(), lsn, field)
     }
+}
+
+/// Returns the history of a snapshot.
+pub(super) fn lineage_of(metadata: &v1::SnapshotMetadata) -> Result<Lineage, Invalid> {
+    let epoch = |epoch: &v1::SnapshotEpoch| (PrimaryEpoch(epoch.epoch), Lsn(epoch.previous_lsn));
+    let epochs = metadata.epochs.iter().map(epoch).collect();
+    // An empty history is valid: a shard that was never written is transferred like any other.
+    Lineage::restore(epochs, Lsn(metadata.lsn))
+        .ok_or_else(|| Invalid::new("metadata.epochs", "do not form a valid history"))
 }
 
 /// Checks that `lsn` is nonzero and part of the history.

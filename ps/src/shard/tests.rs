@@ -10,6 +10,7 @@ mod identity;
 mod learner;
 mod optimizers;
 mod packs;
+mod reshard;
 mod rollback;
 mod simulation;
 mod snapshot;

@@ -3,9 +3,10 @@
 //!
 //! The counts are kept in a series of hash tables, the *generations*. An entry is a 24-bit
 //! fingerprint of the key and an 8-bit count. Only the newest generation is written, and a lookup
-//! takes the newest entry that it finds. When a generation is full, a larger one is added, and the
-//! oldest ones are dropped to stay within the limit. Nothing is ever rehashed, and an incremental
-//! snapshot needs only the generations that were written since its base.
+//! takes the highest count that it finds, so a shard can take over the generations of several. When
+//! a generation is full, a larger one is added, and the oldest ones are dropped to stay within the
+//! limit. Nothing is ever rehashed, and an incremental snapshot needs only the generations that
+//! were written since its base.
 //!
 //! Unlike a count-min sketch, this does not overestimate as it fills up. A key is mistaken for
 //! another one about once in a million lookups per generation.
@@ -111,9 +112,8 @@ impl Counters {
     /// Returns the count of `key`, which is 0 if it is unknown or was forgotten.
     pub(crate) fn get(&self, key: u64) -> u8 {
         let hash = Self::hash(key);
-        let entry =
-            |one: &Generation| Some(one.entries[one.position(hash)?]).filter(|&entry| entry != 0);
-        self.generations.iter().rev().find_map(entry).map_or(0, |entry| entry as u8)
+        let count = |one: &Generation| Some(one.entries[one.position(hash)?] as u8);
+        self.generations.iter().filter_map(count).max().unwrap_or(0)
     }
 
     /// Sets the count of `key`, which must be above 0, using at most about `bytes_max` in total.
@@ -254,7 +254,8 @@ impl Counters {
     }
 }
 
-fn entries_in(bytes: u64) -> usize {
+/// Returns the number of entries that counters with a limit of `bytes` may have.
+pub(crate) fn entries_in(bytes: u64) -> usize {
     (bytes as usize / ENTRY_BYTES).max(ENTRIES_MIN)
 }
 

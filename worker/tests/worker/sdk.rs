@@ -378,8 +378,8 @@ fn misuse_returns_actionable_errors() {
     steps.finish().unwrap();
     assert_eq!(floats(&job.rows(&table, &[1, 2]).unwrap()), [-1.0; 4]);
 
-    let options = JobOptions { shards: Some(8), ..JobOptions::default() };
-    let wide = cluster
+    let options = JobOptions { seed: Some(8), ..JobOptions::default() };
+    let other = cluster
         .cluster
         .job("misuse")
         .options(&options)
@@ -388,7 +388,7 @@ fn misuse_returns_actionable_errors() {
         .map(drop)
         .unwrap_err()
         .to_string();
-    assert!(wide.contains("shards"), "{wide}");
+    assert!(other.contains("seed"), "{other}");
     let same =
         cluster.job_with("misuse", JobOptions { min_in_sync: Some(1), ..JobOptions::default() });
     same.finish().unwrap();

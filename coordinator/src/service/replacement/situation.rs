@@ -1,9 +1,11 @@
 //! Collects what a replacement depends on, and describes it to the worker that waits.
 
+mod resharding;
+
 use std::time::{Duration, Instant};
 
 use downpour_core::protocol::replacement::{
-    self, Load, Location, Obstacle, Request, Shards, Step, Worker,
+    self, Load, Location, Obstacle, Request, Resharding, Shards, Step, Worker,
 };
 use downpour_core::protocol::task_queue::BestCheckpoint;
 use downpour_core::routing::ShardRoute;
@@ -11,6 +13,7 @@ use downpour_proto::convert::lifecycle::fatal_load_failure;
 use downpour_proto::v1::{self, replace_job_request::Goal};
 
 use crate::leader::liveness::Liveness;
+use crate::leader::reshard;
 use crate::state::command::lifecycle::ReplaceJob;
 use crate::state::{Cluster, Job, ServerStatus};
 
@@ -26,6 +29,10 @@ pub(super) struct Situation<'a> {
     workers: Vec<Worker<'a>>,
     loaded_shards: u32,
     failures: Vec<v1::FileFailure>,
+    /// See [`reshard::has_reports`].
+    has_reports: bool,
+    /// See [`reshard::progress`].
+    new_replicas: (u32, u32),
 }
 
 impl<'a> Situation<'a> {
@@ -42,7 +49,11 @@ impl<'a> Situation<'a> {
             let is_training = liveness.trained_at(session).is_some_and(|at| now - at < waited);
             Worker { session, name, is_training }
         };
+        let new_replicas =
+            |job: &Job| reshard::progress(liveness, job, job.view.requests.reshard.as_ref()?).ok();
         Self {
+            has_reports: job.is_some_and(|job| reshard::has_reports(cluster, liveness, job)),
+            new_replicas: job.and_then(new_replicas).unwrap_or_default(),
             wire,
             job,
             request,
@@ -54,7 +65,11 @@ impl<'a> Situation<'a> {
     }
 
     pub(super) fn next(&self) -> Step {
-        self.request.next(self.job.map(|job| self.facts(job)).as_ref())
+        let facts = self.job.map(|job| match &self.wire.goal {
+            Some(Goal::Shards(wanted)) => self.facts_for_shards(job, wanted),
+            _ => self.facts(job),
+        });
+        self.request.next(facts.as_ref())
     }
 
     pub(super) fn is_resume(&self) -> bool {
@@ -68,9 +83,13 @@ impl<'a> Situation<'a> {
     /// Returns the location whose current model the job must be. It is empty if there is none.
     pub(super) fn location(&self) -> &str {
         let schedule = self.job.and_then(|job| job.checkpoints.schedule.as_ref());
+        let is_unscheduled = schedule.is_none_or(|schedule| schedule.uri.is_empty());
         match self.wire.goal {
             Some(Goal::Loaded(_)) => "",
             Some(Goal::Best(_)) => self.best().map_or("", |best| &best.uri),
+            Some(Goal::Shards(_)) if self.wire.location.is_empty() && is_unscheduled => {
+                self.job.and_then(Job::newest_checkpoint).map_or("", |(uri, ..)| uri)
+            }
             _ if self.wire.location.is_empty() => schedule.map_or("", |schedule| &schedule.uri),
             _ => &self.wire.location,
         }
@@ -108,6 +127,8 @@ impl<'a> Situation<'a> {
                 source.job.clone_from(&best.job);
                 source.checkpoint.clone_from(&best.checkpoint);
                 source.keep_task_queue = true;
+                // The job may have been resharded since.
+                source.shards = self.job.map_or(0, |job| job.view.spec.shards);
             }
             _ => {}
         }
@@ -133,6 +154,7 @@ impl<'a> Situation<'a> {
                 None => Load::Running,
             },
             location: self.state_of_location(job),
+            resharding: Resharding::Complete,
             fresh_start: job.fresh_start.as_ref(),
             is_blank: restore.is_none()
                 && job.fresh_start.is_none()
@@ -197,9 +219,13 @@ impl<'a> Situation<'a> {
         let retried = self.failures.iter().filter(|failure| !failure.permanent && !failure.damaged);
         let warnings =
             retried.map(|failure| format!("{}; the server is retrying", failure.problem));
+        let (done, total) = self.progress(obstacle).unwrap_or_default();
         v1::ReplaceJobResponse {
             obstacle: v1::Obstacle::from(obstacle).into(),
             is_refused: false,
+            done,
+            total,
+            plan: None,
             detail: self.describe(obstacle).unwrap_or_else(|| "the job does not exist".into()),
             warnings: warnings.collect(),
         }
@@ -231,7 +257,18 @@ impl<'a> Situation<'a> {
 
     fn describe(&self, obstacle: Obstacle) -> Option<String> {
         let shards = self.job.map_or(0, |job| job.view.spec.shards);
+        let is_reshard = matches!(self.wire.goal, Some(Goal::Shards(_)));
         Some(match obstacle {
+            Obstacle::Workers if is_reshard => {
+                let mut awaited = self.job?.awaited();
+                awaited.truncate(NAMES_MAX);
+                format!("waiting for workers to reach the barrier: {}", awaited.join(", "))
+            }
+            Obstacle::Load if is_reshard => {
+                let (loaded, total) = self.new_replicas;
+                format!("loaded {loaded} of {total} new replicas")
+            }
+            Obstacle::Checkpoint => self.describe_checkpoint()?,
             Obstacle::Chief => "the chief has not started the job fresh".into(),
             Obstacle::Superseded => "another process has changed the job meanwhile".into(),
             Obstacle::Namesake => format!("another {} is training this job", self.wire.worker),
@@ -259,11 +296,15 @@ impl<'a> Situation<'a> {
             },
             Obstacle::Save => {
                 let checkpoints = &self.job?.checkpoints;
-                match &checkpoints.location(self.location())?.failed {
-                    Some(last) => format!("checkpoint {} failed: {}", last.checkpoint, last.error),
-                    None => {
-                        let saved = checkpoints.open.as_ref()?.saved.len();
+                let is_here = |spec: &v1::CheckpointSpec| is_reshard || spec.uri == self.location();
+                match checkpoints.open.as_ref().filter(|open| open.spec.iter().any(is_here)) {
+                    Some(open) => {
+                        let saved = open.saved.len();
                         format!("saved {saved} of {shards} shards in {}", self.location())
+                    }
+                    None => {
+                        let last = checkpoints.location(self.location())?.failed.as_ref()?;
+                        format!("checkpoint {} failed: {}", last.checkpoint, last.error)
                     }
                 }
             }

@@ -71,6 +71,7 @@ impl PublishedJob {
     fn advance(&self, view: Arc<JobView>) -> Self {
         let step = delta::between(&self.view, &view);
         let mut route_versions = self.route_versions.clone();
+        route_versions.resize(view.shards.len(), view.version);
         for route in step.view.iter().flat_map(|changed| &changed.shards) {
             route_versions[route.shard as usize] = view.version;
         }

@@ -3,7 +3,7 @@
 use downpour_checkpoint::manifest::CHAIN_MAX;
 use downpour_core::cluster::checkpoint::CheckpointSpec;
 use downpour_core::id::JobId;
-use downpour_core::model::spec::check_range;
+use downpour_core::model::spec::{SHARDS_MAX, check_range};
 use downpour_proto::{Invalid, v1};
 use prost::Message;
 
@@ -31,6 +31,19 @@ pub struct BeginCheckpoint {
     /// See [`v1::CreateCheckpointRequest`].
     #[prost(uint64, tag = "6")]
     pub barrier_timeout_ms: u64,
+    /// The number of shards that the job gets when the checkpoint completes, or 0 to keep them.
+    #[prost(uint32, tag = "7")]
+    pub shards: u32,
+}
+
+/// Command that chooses the servers that load a job's new shards from its open checkpoint.
+#[derive(Clone, PartialEq, Message)]
+#[allow(missing_docs)]
+pub struct PlaceReshard {
+    #[prost(uint64, tag = "1")]
+    pub job: u64,
+    #[prost(string, tag = "2")]
+    pub checkpoint: String,
 }
 
 /// Command that completes or aborts a job's open checkpoint.
@@ -84,6 +97,7 @@ pub struct CheckpointStart {
     pub chain: Vec<String>,
     pub clock: u64,
     pub barrier_timeout_ms: u64,
+    pub shards: u32,
 }
 
 /// Validated form of [`EndCheckpoint`].
@@ -100,16 +114,33 @@ impl TryFrom<BeginCheckpoint> for CheckpointStart {
     type Error = Invalid;
 
     fn try_from(begin: BeginCheckpoint) -> Result<Self, Invalid> {
-        let BeginCheckpoint { job: id, request, created_ms, chain, clock, barrier_timeout_ms } =
-            begin;
+        let BeginCheckpoint {
+            job: id,
+            request,
+            created_ms,
+            chain,
+            clock,
+            barrier_timeout_ms,
+            shards,
+        } = begin;
         let request: CheckpointSpec =
             request.ok_or_else(|| Invalid::new("request", "is required"))?.into();
         check_uri(&request.uri)?;
         check_checkpoint(&request.checkpoint)?;
         check_range("chain", chain.len() as u64, 0, CHAIN_MAX as u64)?;
         chain.iter().try_for_each(|name| check_checkpoint(name))?;
-        check_range("barrier_timeout_ms", barrier_timeout_ms, 0, BARRIER_TIMEOUT_MS_MAX)?;
-        Ok(CheckpointStart { job: job(id)?, request, created_ms, chain, clock, barrier_timeout_ms })
+        check_range("shards", shards.into(), 0, SHARDS_MAX.into())?;
+        let timeout_min = u64::from(shards > 0);
+        check_range("barrier_timeout_ms", barrier_timeout_ms, timeout_min, BARRIER_TIMEOUT_MS_MAX)?;
+        Ok(CheckpointStart {
+            job: job(id)?,
+            request,
+            created_ms,
+            chain,
+            clock,
+            barrier_timeout_ms,
+            shards,
+        })
     }
 }
 

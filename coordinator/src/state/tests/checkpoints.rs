@@ -31,6 +31,7 @@ pub(crate) fn start_in(uri: &str, name: &str) -> Command {
         chain: Vec::new(),
         clock: 0,
         barrier_timeout_ms: 0,
+        shards: 0,
     })
 }
 

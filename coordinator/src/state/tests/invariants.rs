@@ -263,8 +263,15 @@ fn checkpoint(cluster: &Cluster, job: JobId, session: SessionId, kind: u8) -> Co
         let chain = Vec::new();
         let clock = 0;
         let barrier_timeout_ms = u64::from(kind);
-        let start =
-            CheckpointStart { job, request: spec, created_ms, chain, clock, barrier_timeout_ms };
+        let start = CheckpointStart {
+            job,
+            request: spec,
+            created_ms,
+            chain,
+            clock,
+            barrier_timeout_ms,
+            shards: 0,
+        };
         return Command::BeginCheckpoint(start);
     };
     let checkpoint = spec.checkpoint;

@@ -32,16 +32,37 @@ impl Coordinators {
     /// minutes. See also [`Coordinators::call`].
     pub async fn replace_job(
         &self,
-        mut request: v1::ReplaceJobRequest,
+        request: v1::ReplaceJobRequest,
     ) -> Result<Result<(), Refusal>, Error> {
+        let job = request.name.clone();
+        let mut logged_at = Instant::now();
+        let log = |what: &str, waiting: &v1::ReplaceJobResponse| {
+            if logged_at.elapsed() > LOG_INTERVAL {
+                tracing::info!(job, "waiting to {what}: {}", waiting.detail);
+                logged_at = Instant::now();
+            }
+        };
+        Ok(self.replace_job_with(request, log).await?.map(drop))
+    }
+
+    /// Like [`Coordinators::replace_job`], but returns the last response, and passes each earlier
+    /// one to `progress`, after the name of the operation.
+    ///
+    /// # Errors
+    /// Fails as [`Coordinators::replace_job`] does.
+    pub async fn replace_job_with(
+        &self,
+        mut request: v1::ReplaceJobRequest,
+        mut progress: impl FnMut(&str, &v1::ReplaceJobResponse),
+    ) -> Result<Result<v1::ReplaceJobResponse, Refusal>, Error> {
         let (what, coordinators) = match request.goal {
             Some(Goal::Fresh(_) | Goal::ChiefsFresh(_)) => ("reset the job", self.clone()),
+            Some(Goal::Shards(_)) => ("reshard job", self.with_extra_timeout(STORE_TIMEOUT)),
             _ => ("restore job", self.with_extra_timeout(STORE_TIMEOUT)),
         };
         let mut warned = BTreeSet::new();
         let mut last = String::new();
         let mut changed_at = Instant::now();
-        let mut logged_at = changed_at;
         loop {
             let asked_at = Instant::now();
             let response = coordinators.call(what, |mut member| {
@@ -60,8 +81,9 @@ impl Coordinators {
             }
             // An obstacle that only a newer coordinator knows is still an obstacle.
             if response.obstacle == i32::from(Obstacle::Unspecified) {
-                return Ok(Ok(()));
+                return Ok(Ok(response));
             }
+            progress(what, &response);
             if obstacle != Obstacle::Load {
                 request.waited_ms += asked_at.elapsed().as_millis() as u64;
             }
@@ -70,10 +92,6 @@ impl Coordinators {
                 changed_at = Instant::now();
             } else if changed_at.elapsed() > PROGRESS_TIMEOUT {
                 return Err(Error::Deadline { what, timeout: PROGRESS_TIMEOUT, last });
-            }
-            if logged_at.elapsed() > LOG_INTERVAL {
-                tracing::info!(job = request.name, "waiting to {what}: {last}");
-                logged_at = Instant::now();
             }
         }
     }

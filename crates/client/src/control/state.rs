@@ -113,9 +113,11 @@ impl JobState {
     ) -> bool {
         let known = self.route(shard);
         let is_newer = epoch > known.epoch || (epoch == known.epoch && known.primary.is_none());
+        // In a later series, the number may stand for other keys. Only a view can tell.
+        let is_ahead = |viewed: PrimaryEpoch| epoch > viewed && epoch.series() == viewed.series();
         let useful = is_newer
             && (epoch, primary) != (known.epoch, known.primary)
-            && self.view.route(shard).is_some_and(|viewed| epoch > viewed.epoch);
+            && self.view.route(shard).is_some_and(|viewed| is_ahead(viewed.epoch));
         if useful {
             self.hints.insert(shard, (epoch, primary));
         }
@@ -198,6 +200,14 @@ pub(crate) mod tests {
         assert!(state.apply_view(newest));
         assert_eq!(state.route(shard).primary, Some(server(1, 1)), "the committed route wins");
         assert!(!state.apply_redirect(ShardId(9), PrimaryEpoch(9), None), "no such shard");
+    }
+
+    #[test]
+    fn redirect_to_a_new_shard_waits_for_the_view() {
+        let mut state = state();
+        let epoch = PrimaryEpoch(1).next_series();
+        assert!(!state.apply_redirect(ShardId(0), epoch, Some(server(2, 2))));
+        assert_eq!(state.route(ShardId(0)).epoch, PrimaryEpoch(1));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Keeps a [`JobState`] up to date by watching any reachable coordinator.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use downpour_core::cluster::view::{JobView, NodeView};
@@ -21,17 +22,37 @@ const WATCH_AGE_MIN: Duration = Duration::from_secs(1);
 const FIRST_EVENT_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 const FIRST_EVENT_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
+/// A job's present number of shards. It is cheap to read, and does not keep the session open.
+#[derive(Clone, Debug)]
+pub struct ShardCount(Arc<AtomicU32>);
+
+impl ShardCount {
+    /// Returns the number.
+    #[must_use]
+    pub fn get(&self) -> u32 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl From<u32> for ShardCount {
+    fn from(shards: u32) -> Self {
+        ShardCount(Arc::new(AtomicU32::new(shards)))
+    }
+}
+
 /// The latest state of a job, with a way to request a refresh.
 #[derive(Clone, Debug)]
 pub(crate) struct JobWatch {
     state: Arc<watch::Sender<Arc<JobState>>>,
     refresh: Arc<Notify>,
+    pub(crate) shards: ShardCount,
 }
 
 impl JobWatch {
     pub(crate) fn new(state: JobState) -> Self {
+        let shards = state.view.spec.shards.into();
         let (state, _) = watch::channel(Arc::new(state));
-        JobWatch { state: Arc::new(state), refresh: Arc::new(Notify::new()) }
+        JobWatch { state: Arc::new(state), refresh: Arc::new(Notify::new()), shards }
     }
 
     pub(crate) fn current(&self) -> Arc<JobState> {
@@ -44,7 +65,11 @@ impl JobWatch {
 
     /// Modifies the state. Subscribers are notified if `change` returns true.
     pub(crate) fn update(&self, change: impl FnOnce(&mut JobState) -> bool) {
-        self.state.send_if_modified(|state| change(Arc::make_mut(state)));
+        self.state.send_if_modified(|state| {
+            let is_changed = change(Arc::make_mut(state));
+            self.shards.0.store(state.view.spec.shards, Ordering::Relaxed);
+            is_changed
+        });
     }
 
     /// Signals that the state appears stale, so that the watch switches to another coordinator.

@@ -15,8 +15,7 @@ use parking_lot::Mutex;
 
 use crate::Error;
 
-/// The assignment of a dense variable's blocks to shards. It is computed once, since a job's shard
-/// count never changes.
+/// The assignment of a dense variable's blocks to shards.
 #[derive(Debug)]
 pub(crate) struct DenseLayout {
     pub(crate) variable: VariableId,
@@ -92,13 +91,13 @@ impl DenseLayout {
     }
 }
 
-/// The layouts of a job's dense variables, computed lazily.
+/// The layouts of a job's dense variables for each number of shards, computed lazily.
 #[derive(Debug, Default)]
-pub(crate) struct Layouts(Mutex<BTreeMap<VariableId, Arc<DenseLayout>>>);
+pub(crate) struct Layouts(Mutex<BTreeMap<(VariableId, u32), Arc<DenseLayout>>>);
 
 impl Layouts {
     pub(crate) fn get(&self, view: &JobView, id: VariableId) -> Result<Arc<DenseLayout>, Error> {
-        if let Some(layout) = self.0.lock().get(&id) {
+        if let Some(layout) = self.0.lock().get(&(id, view.spec.shards)) {
             return Ok(layout.clone());
         }
         let variable =
@@ -108,7 +107,7 @@ impl Layouts {
             Error::invalid("variable", problem)
         })?;
         let layout = Arc::new(layout);
-        self.0.lock().insert(id, layout.clone());
+        self.0.lock().insert((id, view.spec.shards), layout.clone());
         Ok(layout)
     }
 }
@@ -118,6 +117,8 @@ impl Layouts {
 #[derive(Clone, Debug)]
 pub struct DenseCache {
     pub(crate) tensors: Vec<CachedTensor>,
+    /// The last reshard that the pieces are known to follow.
+    resharded_by: String,
 }
 
 #[derive(Clone, Debug)]
@@ -157,7 +158,22 @@ impl DenseCache {
             pieces: layout.pieces(message_bytes),
             layout,
         });
-        DenseCache { tensors: tensors.collect() }
+        DenseCache { tensors: tensors.collect(), resharded_by: String::new() }
+    }
+
+    /// Makes the next pull read all blocks from the shards of `view`, if those are new.
+    pub(crate) fn follow_reshard(&mut self, view: &JobView, message_bytes: usize) {
+        if self.resharded_by == view.requests.resharded_by {
+            return;
+        }
+        self.resharded_by.clone_from(&view.requests.resharded_by);
+        for tensor in &mut self.tensors {
+            let variable = view.variable(tensor.layout.variable);
+            if let Some(layout) = variable.and_then(|one| DenseLayout::new(one, view.spec.shards)) {
+                tensor.pieces = layout.pieces(message_bytes);
+                tensor.layout = Arc::new(layout);
+            }
+        }
     }
 
     /// Returns the ids of the cached variables in ascending order.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_proto::v1;
 use parking_lot::Mutex;
@@ -25,14 +26,31 @@ pub struct PullPosition {
 
 /// Receives the sequence number of each part of a push, before that is sent. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct PushSequences(pub(crate) Arc<Mutex<BTreeMap<ShardId, u64>>>);
+pub struct PushSequences(Arc<Mutex<Sequences>>);
+
+#[derive(Debug, Default)]
+struct Sequences {
+    by_shard: BTreeMap<ShardId, u64>,
+    /// Identifies the shards that got the push.
+    resharded_by: String,
+}
 
 impl PushSequences {
-    /// Returns the number on each of the job's `shards`, or `None` where there is none so far.
+    pub(crate) fn record(&self, resharded_by: &str, parts: impl Iterator<Item = (ShardId, u64)>) {
+        let mut sequences = self.0.lock();
+        sequences.by_shard.extend(parts);
+        resharded_by.clone_into(&mut sequences.resharded_by);
+    }
+
+    /// Returns the number on each shard of `view`, or `None` where there is none so far. It is 0
+    /// for a push that the shards have inherited in a reshard.
     #[must_use]
-    pub fn of_shards(&self, shards: u32) -> Vec<Option<u64>> {
-        let sequences = self.0.lock();
-        (0..shards).map(|shard| sequences.get(&ShardId(shard)).copied()).collect()
+    pub fn of_shards(&self, view: &JobView) -> Vec<Option<u64>> {
+        let Sequences { by_shard, resharded_by } = &*self.0.lock();
+        if !by_shard.is_empty() && *resharded_by != view.requests.resharded_by {
+            return vec![Some(0); view.spec.shards as usize];
+        }
+        (0..view.spec.shards).map(|shard| by_shard.get(&ShardId(shard)).copied()).collect()
     }
 
     /// Returns the number of the session's parts that came between a pull and this push.
@@ -41,7 +59,7 @@ impl PushSequences {
         let between = |(shard, own): (_, &u64)| {
             own.checked_sub(*pulled.sequences.get(shard)?)?.checked_sub(1)
         };
-        self.0.lock().iter().filter_map(between).sum()
+        self.0.lock().by_shard.iter().filter_map(between).sum()
     }
 }
 

@@ -199,7 +199,7 @@ impl<'a> Encoder<'a> {
                 size.total += total;
                 size.copied += copied;
             }
-            if size.total > 0 || batch.marked_shards.contains(&shard) {
+            if size.total > 0 || batch.marked_shards.contains(shard) {
                 size.total += PART_BYTES;
             }
             check_part(shard, size.total)?;

@@ -221,25 +221,11 @@ impl Outbox {
         lanes: u32,
         routes: impl Iterator<Item = Route>,
     ) -> Self {
-        let queue = |route| Queue {
-            rollback_epoch: PrimaryEpoch(0),
-            view_rollback_epoch: PrimaryEpoch(0),
-            acknowledged: 0,
-            clocks: ClockHistory::default(),
-            parts: VecDeque::new(),
-            sent: 0,
-            lane: 0,
-            generation: 0,
-            probing: false,
-            route,
-            backoff_until: None,
-            attempts: 0,
-        };
         Outbox {
             job,
             session,
             message_bytes,
-            shards: routes.map(queue).collect(),
+            shards: routes.map(Queue::new).collect(),
             pushes: BTreeMap::new(),
             streams: BTreeMap::new(),
             lanes,
@@ -484,6 +470,22 @@ impl Outbox {
         }
     }
 
+    /// Starts over with the shards of a reshard, and forgets all streams. If a push is pending, the
+    /// outbox fails, because only some of the old shards may have applied it. Workers have none:
+    /// they are at a barrier (docs/internals/protocol.md 8.16).
+    pub(crate) fn replace_shards(&mut self, routes: impl Iterator<Item = Route>) {
+        let mut parts = self.shards.iter().flat_map(|queue| &queue.parts);
+        if parts.any(|part| part.origin != Origin::Probe) {
+            self.fail(Error::resharded("push"));
+        }
+        let probes = std::mem::take(&mut self.pushes).into_iter();
+        self.completed.extend(probes.map(|(push, pending)| (push, Ok(pending.outcome))));
+        self.shards = routes.map(Queue::new).collect();
+        self.ready.clear();
+        self.streams.clear();
+        self.stall = None;
+    }
+
     /// Records which shards were rolled back to a checkpoint, and in which epoch.
     pub(crate) fn note_rollbacks(
         &mut self,
@@ -677,6 +679,23 @@ impl PartResponse {
 }
 
 impl Queue {
+    fn new(route: Route) -> Self {
+        Queue {
+            rollback_epoch: PrimaryEpoch(0),
+            view_rollback_epoch: PrimaryEpoch(0),
+            acknowledged: 0,
+            clocks: ClockHistory::default(),
+            parts: VecDeque::new(),
+            sent: 0,
+            lane: 0,
+            generation: 0,
+            probing: false,
+            route,
+            backoff_until: None,
+            attempts: 0,
+        }
+    }
+
     /// Handles a rollback of the shard to sequence number `expected - 1`. Returns the acknowledged
     /// pushes that were lost. Unacknowledged parts are renumbered from `expected` and resent.
     fn roll_back(&mut self, shard: ShardId, expected: u64, epoch: PrimaryEpoch) -> Vec<RolledBack> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use downpour_core::id::ServerRef;
+use downpour_core::id::{ServerRef, SessionId, ShardId};
 use downpour_proto::v1;
 use parking_lot::Mutex;
 use prost::Message;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Status;
 
 use crate::Error;
-use crate::control::state::JobState;
+use crate::control::state::{JobState, Route};
 use crate::control::watch::JobWatch;
 use crate::error::retry_reason;
 use crate::push::context::{PullPosition, PushSequences};
@@ -45,7 +45,8 @@ pub(crate) enum Input {
 /// An encoded push, or its parts for one group of shards.
 pub(crate) struct Accepted {
     pub(crate) clock: u64,
-    pub(crate) view_version: u64,
+    /// The job for which the push was encoded.
+    pub(crate) state: Arc<JobState>,
     pub(crate) read: Option<Arc<PullPosition>>,
     pub(crate) sequences: Option<PushSequences>,
     pub(crate) steps: Vec<v1::TaskStep>,
@@ -79,6 +80,8 @@ struct OpenStream {
 
 pub(crate) struct Pusher {
     outbox: Outbox,
+    /// Identifies the shards that the outbox has queues for.
+    resharded_by: String,
     watched: JobWatch,
     changes: watch::Receiver<Arc<JobState>>,
     /// Set by whichever task first finds that the session has ended.
@@ -99,7 +102,7 @@ pub(crate) struct Pusher {
 impl Pusher {
     /// Spawns the pusher on `tasks` and returns its input channel.
     pub(crate) fn start(
-        outbox: Outbox,
+        session: SessionId,
         watched: JobWatch,
         servers: Servers,
         ended: watch::Sender<Option<Error>>,
@@ -109,8 +112,12 @@ impl Pusher {
     ) -> mpsc::Sender<Input> {
         let (inputs, input_queue) = mpsc::channel(BATCH_MAX);
         let (events, event_queue) = mpsc::unbounded_channel();
+        let state = watched.current();
+        let message_bytes = servers.message_bytes();
+        let lanes = servers.lanes();
         let pusher = Pusher {
-            outbox,
+            outbox: Outbox::new(state.view.job, session, message_bytes, lanes, routes(&state)),
+            resharded_by: state.view.requests.resharded_by.clone(),
             changes: watched.subscribe(),
             watched,
             ended,
@@ -193,10 +200,12 @@ impl Pusher {
     fn input(&mut self, input: Input) {
         match input {
             Input::Push(push) => {
-                let Accepted { clock, view_version, read, traceparent, parts, lanes, .. } = push;
-                if let Some(sequences) = push.sequences {
+                let Accepted { clock, state, read, traceparent, parts, lanes, .. } = push;
+                let view_version = state.view.version;
+                self.check_shards(&state);
+                if let Some(sequences) = push.sequences.filter(|_| self.outbox.failed().is_none()) {
                     let next = |part: &OutPart| (part.shard, self.outbox.next_sequence(part.shard));
-                    sequences.0.lock().extend(parts.iter().map(next));
+                    sequences.record(&self.resharded_by, parts.iter().map(next));
                 }
                 self.outbox.use_lanes(lanes);
                 let id = self.outbox.push_read(
@@ -210,6 +219,16 @@ impl Pusher {
                 self.waiting.insert(id, (push.outcome, push.permit));
             }
             Input::Flush(done) => self.flushes.push((self.outbox.newest(), done)),
+        }
+    }
+
+    /// Fails the outbox unless it has the shards of `state`, which may be newer than its own.
+    fn check_shards(&mut self, state: &JobState) {
+        if state.view.requests.resharded_by != self.resharded_by {
+            self.reroute();
+        }
+        if state.view.requests.resharded_by != self.resharded_by {
+            self.outbox.fail(Error::resharded("push"));
         }
     }
 
@@ -252,6 +271,11 @@ impl Pusher {
 
     fn reroute(&mut self) {
         let state = self.changes.borrow_and_update().clone();
+        if state.view.requests.resharded_by != self.resharded_by {
+            self.resharded_by.clone_from(&state.view.requests.resharded_by);
+            self.outbox.replace_shards(routes(&state));
+            std::mem::take(&mut self.streams).into_values().for_each(|open| open.task.abort());
+        }
         self.outbox.reroute(|shard| state.route(shard));
         self.outbox.note_rollbacks(|shard| state.view.requests.rollback_epoch(shard));
         let now = self.now();
@@ -331,6 +355,10 @@ impl Pusher {
             *self.last_error.lock() = describe(stall, &self.changes.borrow());
         }
     }
+}
+
+fn routes(state: &JobState) -> impl Iterator<Item = Route> {
+    (0..state.view.spec.shards).map(|shard| state.route(ShardId(shard)))
 }
 
 /// Returns an error if retrying cannot help: the push is malformed or not permitted.

@@ -1,8 +1,10 @@
 //! Writes and reads many rows outside of training: assignments and scans.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ServerRef, ShardId, VariableId};
 use downpour_core::model::spec::{Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::floats;
@@ -14,10 +16,10 @@ use downpour_proto::v1;
 use futures::StreamExt as _;
 
 use crate::push::assignment::Assignment;
-use crate::push::{PushBatch, PushTicket};
+use crate::push::{MarkedShards, PushBatch, PushTicket};
 use crate::session::Session;
 use crate::session::primaries::{Primaries, Primary};
-use crate::{Error, RejectionKind};
+use crate::{Error, JobState, RejectionKind};
 
 /// Approximate number of floats in one push of an assignment.
 const PUSH_FLOATS: usize = 1 << 18;
@@ -63,7 +65,8 @@ impl Session {
     /// # Errors
     /// Fails as [`Session::push`] does.
     pub async fn mark(&self, step: TaskStep, shards: &[ShardId]) -> Result<(), Error> {
-        let batch = PushBatch { steps: &[step], marked_shards: shards, ..PushBatch::default() };
+        let marked_shards = MarkedShards::Listed(shards);
+        let batch = PushBatch { steps: &[step], marked_shards, ..PushBatch::default() };
         assigned(self.push(&batch).await?).await
     }
 
@@ -73,7 +76,16 @@ impl Session {
     /// # Errors
     /// Fails as [`Session::count_rows`] does.
     pub async fn read_marks(&self, run: u64, view_version: u64) -> Result<Vec<Marks>, Error> {
-        let servers = Primaries::default();
+        self.across_reshards(|state| self.read_marks_in(state, run, view_version)).await
+    }
+
+    async fn read_marks_in(
+        &self,
+        state: Arc<JobState>,
+        run: u64,
+        view_version: u64,
+    ) -> Result<Vec<Marks>, Error> {
+        let servers = Primaries::of_view(&state.view);
         let read = |shard| {
             let send = move |mut primary: Primary| {
                 let request = v1::ReadMarksRequest {
@@ -88,7 +100,7 @@ impl Session {
             };
             servers.call(self, "read the progress of tasks", ShardId(shard), send)
         };
-        let shards = futures::stream::iter(0..self.state().view.spec.shards);
+        let shards = futures::stream::iter(0..state.view.spec.shards);
         let mut responses = shards.map(read).buffered(READS_IN_FLIGHT_MAX);
         let mut by_shard = Vec::new();
         while let Some(response) = responses.next().await {
@@ -105,11 +117,19 @@ impl Session {
     /// Fails if the rows exceed the table's budget or the memory limit of a server, or as
     /// [`Session::count_rows`] does.
     pub async fn check_import(&self, table: VariableId, keys: &[u64]) -> Result<(), Error> {
-        let state = self.state();
+        self.across_reshards(|state| self.check_import_in(state, table, keys)).await
+    }
+
+    async fn check_import_in(
+        &self,
+        state: Arc<JobState>,
+        table: VariableId,
+        keys: &[u64],
+    ) -> Result<(), Error> {
         let unknown = || Error::unknown_variable(&state.view.spec.name, table);
         let spec = &state.view.variable(table).ok_or_else(unknown)?.spec;
         let row_bytes = spec.row_layout().ok_or_else(unknown)?.row_bytes();
-        let mut scan = self.scan(table);
+        let mut scan = self.scan_in(&state.view, table);
         let mut other_rows = 0;
         let mut needed_bytes = BTreeMap::<ServerRef, u64>::new();
         let mut free_bytes = BTreeMap::new();
@@ -160,9 +180,18 @@ impl Session {
     /// # Errors
     /// Fails as [`Session::count_rows`] does.
     pub async fn missing_keys(&self, table: &Variable, keys: &[u64]) -> Result<Vec<u64>, Error> {
-        let mut scan = self.scan(table.id);
+        self.across_reshards(|state| self.missing_keys_in(state, table, keys)).await
+    }
+
+    async fn missing_keys_in(
+        &self,
+        state: Arc<JobState>,
+        table: &Variable,
+        keys: &[u64],
+    ) -> Result<Vec<u64>, Error> {
+        let mut scan = self.scan_in(&state.view, table.id);
         let mut missing = Vec::new();
-        for (shard, keys) in by_shard(&table.spec, keys, self.state().view.spec.shards) {
+        for (shard, keys) in by_shard(&table.spec, keys, scan.shards) {
             if !keys.is_empty() {
                 missing.extend(scan.look_up(shard, keys).await?.missing);
             }
@@ -173,9 +202,35 @@ impl Session {
     /// Starts to list the rows of a table, or the blocks of a dense variable.
     #[must_use]
     pub fn scan(&self, variable: VariableId) -> Scan {
-        let session = self.clone();
-        let servers = Primaries::default();
-        Scan { session, variable, shard: 0, cursor: 0, count: None, keys: Bytes::new(), servers }
+        self.scan_in(&self.state().view, variable)
+    }
+
+    fn scan_in(&self, view: &JobView, variable: VariableId) -> Scan {
+        Scan {
+            session: self.clone(),
+            variable,
+            shards: view.spec.shards,
+            shard: 0,
+            cursor: 0,
+            count: None,
+            keys: Bytes::new(),
+            servers: Primaries::of_view(view),
+        }
+    }
+
+    /// Runs `read` on the job's present shards, and again if a reshard has made it fail.
+    async fn across_reshards<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        read: impl Fn(Arc<JobState>) -> F,
+    ) -> Result<T, Error> {
+        loop {
+            let state = self.state();
+            let before = state.view.requests.resharded_by.clone();
+            let result = read(state).await;
+            if result.is_ok() || self.state().view.requests.resharded_by == before {
+                return result;
+            }
+        }
     }
 
     /// Counts the rows of a table, and those that would be removed now if it had the definition
@@ -184,11 +239,19 @@ impl Session {
     /// # Errors
     /// Fails if the session has ended, or a shard does not respond within the session's deadline.
     pub async fn count_rows(&self, table: &Variable) -> Result<RowCount, Error> {
+        self.across_reshards(|state| self.count_rows_in(state, table)).await
+    }
+
+    async fn count_rows_in(
+        &self,
+        state: Arc<JobState>,
+        table: &Variable,
+    ) -> Result<RowCount, Error> {
         let storage = table.spec.storage();
-        let shards = self.state().view.spec.shards;
+        let shards = state.view.spec.shards;
         let budget =
             table.spec.row_layout().and_then(|layout| storage.shard_rows_max(layout, shards));
-        let mut scan = Scan { count: Some(storage.into()), ..self.scan(table.id) };
+        let mut scan = Scan { count: Some(storage.into()), ..self.scan_in(&state.view, table.id) };
         let mut total = RowCount::default();
         let mut expired = 0;
         while scan.shard < shards {
@@ -269,6 +332,8 @@ pub struct Page {
 pub struct Scan {
     session: Session,
     variable: VariableId,
+    /// The number of shards at the start.
+    shards: u32,
     shard: u32,
     cursor: u32,
     /// If set, the rows are only counted.
@@ -282,14 +347,14 @@ impl Scan {
     /// Returns the next page, which is not empty and has about 512 KiB, or `None` at the end.
     ///
     /// # Errors
-    /// Fails if the variable is unknown, the session has ended, or a shard does not respond within
-    /// the session's deadline.
+    /// Fails if the variable is unknown, the session has ended, the job has been resharded since
+    /// the scan started, or a shard does not respond within the session's deadline.
     pub async fn next(&mut self) -> Result<Option<Page>, Error> {
         let state = self.session.state();
         if state.view.variable(self.variable).is_none() {
             return Err(Error::unknown_variable(&state.view.spec.name, self.variable));
         }
-        while self.shard < state.view.spec.shards {
+        while self.shard < self.shards {
             let v1::ScanResponse { page, imported_keys, .. } = self.advance().await?;
             let v1::Assignment { keys, values, steps, .. } = page.unwrap_or_default();
             let keys: Vec<u64> = Keys::new("page.keys", &keys)?.iter().collect();

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use downpour_core::cluster::view::JobView;
 use downpour_core::id::{PrimaryEpoch, ServerRef, ShardId};
 use downpour_proto::access::Role;
 use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
@@ -12,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::Error;
 use crate::session::Session;
+use crate::{Error, JobState};
 
 /// The timeout of one attempt, for a server that hangs with its connection open.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,9 +30,18 @@ pub(super) struct Primary {
 
 /// The connections of a series of requests.
 #[derive(Default)]
-pub(super) struct Primaries(Mutex<HashMap<ServerRef, ShardClient<Channel>>>);
+pub(super) struct Primaries {
+    clients: Mutex<HashMap<ServerRef, ShardClient<Channel>>>,
+    /// Identifies the shards that the requests are meant for, if they depend on the keys.
+    resharded_by: Option<String>,
+}
 
 impl Primaries {
+    /// Returns connections to the shards of `view`. Their requests fail after a reshard.
+    pub(super) fn of_view(view: &JobView) -> Self {
+        Primaries { resharded_by: Some(view.requests.resharded_by.clone()), ..Self::default() }
+    }
+
     /// Repeats an idempotent request until the shard's primary answers or refuses it, the session
     /// ends, or its deadline passes.
     pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
@@ -47,7 +57,12 @@ impl Primaries {
             if let Some(ended) = session.ended() {
                 return Err(ended);
             }
-            let problem = match self.connect(session, shard) {
+            let state = session.state();
+            let resharded_by = &state.view.requests.resharded_by;
+            if self.resharded_by.as_ref().is_some_and(|meant| meant != resharded_by) {
+                return Err(Error::resharded(what));
+            }
+            let problem = match self.connect(&state, shard) {
                 Ok(primary) => {
                     let server = primary.server;
                     match timeout(ATTEMPT_TIMEOUT, send(primary)).await {
@@ -70,11 +85,10 @@ impl Primaries {
         }
     }
 
-    fn connect(&self, session: &Session, shard: ShardId) -> Result<Primary, String> {
-        let state = session.state();
+    fn connect(&self, state: &JobState, shard: ShardId) -> Result<Primary, String> {
         let route = state.route(shard);
         let server = route.primary.ok_or("no primary (see `psctl status`)")?;
-        let mut clients = self.0.lock();
+        let mut clients = self.clients.lock();
         let client = match clients.get(&server) {
             Some(client) => client.clone(),
             None => {

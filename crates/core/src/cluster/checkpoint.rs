@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::attachment::AttachmentsInUse;
+use crate::cluster::reshard::Reshard;
 use crate::id::{Lsn, PrimaryEpoch, SessionId, ShardId};
 
 /// The coordinator's current requests to a job's primaries and workers.
@@ -12,6 +13,11 @@ pub struct JobRequests {
     pub attachments: AttachmentsInUse,
     /// The checkpoint in progress, if any.
     pub checkpoint: Option<CheckpointSpec>,
+    /// Set if the checkpoint in progress changes the number of shards.
+    pub reshard: Option<Reshard>,
+    /// The checkpoint that last changed the number of shards, or an empty string. Two views have
+    /// the same shards only if this is equal.
+    pub resharded_by: String,
     /// The checkpoint that the job was restored from, if any.
     pub restore: Option<RestoreSpec>,
     /// Whether the job only holds a checkpoint for evaluation, and ends with its last session.
@@ -38,6 +44,13 @@ impl JobRequests {
     pub fn barrier(&self) -> Option<&str> {
         let spec = self.checkpoint.as_ref().filter(|spec| spec.barrier != BarrierState::None);
         spec.map(|spec| spec.checkpoint.as_str())
+    }
+
+    /// Returns true if the shards accept no push, because their successors would lack it.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        let has_barrier = |spec: &CheckpointSpec| spec.barrier == BarrierState::Complete;
+        self.reshard.is_some() && self.checkpoint.as_ref().is_some_and(has_barrier)
     }
 
     /// Returns the checkpoint that the primary of [`RestoreSpec::epoch`] loads `shard` from, if

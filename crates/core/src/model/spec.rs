@@ -87,7 +87,7 @@ pub fn check_range(
     }
 }
 
-/// The immutable definition of a job.
+/// The definition of a job. Only the number of shards can change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobSpec {
     /// The job's name, unique in the cluster.

@@ -73,6 +73,23 @@ impl Marks {
         self.0.iter().rfind(|marks| marks.run == run)
     }
 
+    /// Returns what all of `shards` have applied, as the marks of a shard with keys of each.
+    #[must_use]
+    pub fn common(shards: &[Marks]) -> Self {
+        let of_run = |run: u64| {
+            let all: Vec<&RunMarks> =
+                shards.iter().map(|marks| marks.of_run(run)).collect::<Option<_>>()?;
+            let lowest = all.into_iter().min_by_key(|marks| marks.floor)?;
+            let applied = |&task: &u64| {
+                Some((task, shards.iter().map(|marks| marks.applied_rows(run, task)).min()??))
+            };
+            let rows = lowest.rows.keys().filter_map(applied).collect();
+            Some(RunMarks { run, floor: lowest.floor, rows })
+        };
+        let runs = shards.first().into_iter().flat_map(|first| &first.0);
+        Self(runs.filter_map(|marks| of_run(marks.run)).collect())
+    }
+
     fn count(&self) -> usize {
         self.0.iter().map(|marks| marks.rows.len()).sum()
     }
@@ -140,6 +157,21 @@ mod tests {
         marks.record(&step(1, 3, 10));
         assert_eq!(marks.0[0].rows.len(), 2);
         assert!(marks.contains(&step(1, 2, 99)) && !marks.contains(&step(1, 3, 20)));
+    }
+
+    #[test]
+    fn common_marks_drop_only_what_every_shard_has_applied() {
+        let mut shards = [Marks::default(), Marks::default()];
+        shards[0].record(&TaskStep { floor: 4, ..step(1, 5, 20) });
+        shards[0].record(&step(2, 0, 10));
+        for earlier in [step(1, 3, 30), step(1, 5, 10), step(1, 6, 10)] {
+            shards[1].record(&earlier);
+        }
+        let common = Marks::common(&shards);
+        assert!(common.contains(&step(1, 3, 30)) && common.contains(&step(1, 5, 10)));
+        for other in [step(1, 2, 10), step(1, 5, 20), step(1, 6, 10), step(2, 0, 10)] {
+            assert!(!common.contains(&other), "{other:?}");
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //! | `Best` | Waits 10 s, and goes ahead: training has ended | Saves |
 //! | `Checkpoint` | Waits 60 s, and is refused | Takes the location, or saves |
 //! | `Fresh` | Waits 60 s, and is refused | |
+//! | `Shards` | Stops them at a barrier, and replaces only the shards | Saves |
 
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,8 @@ pub enum Goal {
     ChiefsFresh,
     /// The job as it is, with all shards loaded.
     Loaded,
+    /// The job as it is, with another number of shards (8.16).
+    Shards,
 }
 
 /// A worker's request.
@@ -127,6 +130,25 @@ pub enum Location {
     Failed,
 }
 
+/// How far a job is from the number of shards that a request names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resharding {
+    /// The job has that number, or the request names none.
+    Complete,
+    /// The checkpoint that changes the number has yet to start.
+    Due,
+    /// Another checkpoint is in progress.
+    Blocked,
+    /// Some workers have not reached the barrier.
+    Stopping,
+    /// The old shards are being saved.
+    Saving,
+    /// The new shards are being loaded.
+    Loading,
+    /// The checkpoint was aborted, and the job is as it was.
+    Failed,
+}
+
 /// The job that now has the requested name.
 #[derive(Clone, Debug)]
 pub struct Job<'a> {
@@ -140,6 +162,8 @@ pub struct Job<'a> {
     pub load: Load,
     /// See [`Location`].
     pub location: Location,
+    /// See [`Resharding`].
+    pub resharding: Resharding,
     /// Set if the job is a fresh start.
     pub fresh_start: Option<&'a FreshStart>,
     /// Whether it was only opened, so that it is no reason to ignore a checkpoint.
@@ -167,6 +191,8 @@ pub enum Obstacle {
     Damage,
     /// The restored model is not saved.
     Save,
+    /// Another checkpoint is in progress, or the one that changes the shards was aborted.
+    Checkpoint,
     /// The job was deleted, or replaced by something else.
     Superseded,
 }
@@ -192,6 +218,8 @@ pub enum Step {
     TakeLocation,
     /// Start a checkpoint.
     Save,
+    /// Start the checkpoint that changes the number of shards.
+    Reshard,
 }
 
 impl Request<'_> {
@@ -211,6 +239,7 @@ impl Request<'_> {
                 None => Step::Replace,
             },
             (Goal::Best | Goal::Loaded, Some(job)) => self.complete(job),
+            (Goal::Shards, Some(job)) => self.reshard(job),
         }
     }
 
@@ -259,6 +288,20 @@ impl Request<'_> {
             (_, Load::Failed) => Step::Abandon,
             _ if trains && job.location == Location::NotTaken => Step::TakeLocation,
             _ => Step::Done,
+        }
+    }
+
+    fn reshard(&self, job: &Job<'_>) -> Step {
+        match job.resharding {
+            _ if self.replaces != Some(job.id) => Step::Refuse(Obstacle::Superseded),
+            Resharding::Complete => self.complete(job),
+            Resharding::Due if job.shards == Shards::Served => Step::Reshard,
+            Resharding::Due => self.wait_or_refuse(Obstacle::Shards),
+            Resharding::Blocked => Step::Wait(Obstacle::Checkpoint),
+            Resharding::Stopping => Step::Wait(Obstacle::Workers),
+            Resharding::Saving => Step::Wait(Obstacle::Save),
+            Resharding::Loading => Step::Wait(Obstacle::Load),
+            Resharding::Failed => Step::Refuse(Obstacle::Checkpoint),
         }
     }
 

@@ -115,14 +115,13 @@ impl RowCache {
 
 #[cfg(test)]
 mod tests {
-    use downpour_client::Arrangement;
     use downpour_core::id::VariableId;
 
     use super::*;
 
     #[test]
     fn lookups_share_rows_and_select_only_their_own() {
-        let table = TableHandle::new("t", 1, VariableId(1), Arrangement { salt: 0, shards: 1 });
+        let table = TableHandle::new("t", 1, VariableId(1), 0, 1.into());
         let mut cache = RowCache::from(Rows { table, keys: vec![5, 7], values: vec![0.5, 0.7] });
         assert_eq!(cache.locate(&[7, 5, 7], None), (vec![1, 0, 1], vec![]));
         assert_eq!(cache.locate(&[7, 5, 7], Some(5)).0, [1, RowCache::PADDING, 1]);

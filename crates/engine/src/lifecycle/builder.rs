@@ -7,6 +7,7 @@ use downpour_client::{
 };
 use downpour_core::model::spec::JobSpec;
 use downpour_core::protocol::consistency::Consistency;
+use downpour_core::setting::Setting;
 
 use super::{
     Checkpointer, Checkpoints, TemporaryJob, WarmStart, WarmStarter, best, checkpoints,
@@ -181,8 +182,9 @@ impl JobBuilder {
             if is_new {
                 self.cluster.wait_for_servers(spec.replicas).await?;
             }
+            let is_accepted = known.as_ref() == Some(&spec);
             // A reader may not ask to create a job, even one that exists.
-            let target = match self.must_exist && known.as_ref() == Some(&spec) {
+            let target = match self.must_exist && is_accepted {
                 true => ClientJob::Existing(spec.name),
                 false => ClientJob::Create(spec),
             };
@@ -191,12 +193,25 @@ impl JobBuilder {
                 Err(ClientError::NotFound { .. }) => {
                     Session::open(coordinators, &target, options).await?
                 }
+                // The job was resharded in the meantime.
+                Err(ClientError::JobMismatch { job, field: "shards", .. }) if is_accepted => {
+                    Session::open(coordinators, &ClientJob::Existing(job), options).await?
+                }
                 opened => opened?,
             };
             Ok::<_, ClientError>(session)
         };
         // This can take minutes if shards are loaded from a checkpoint.
         let session = self.cluster.block_on_interruptible(opening)?;
+        let shards = session.shard_count().get();
+        if let Some(requested) = self.shards.filter(|&requested| requested != shards) {
+            tracing::warn!(
+                "job {name:?} keeps its {shards} shards, because {} applies only to a new job; run \
+                 `psctl job reshard {name} {requested}` to change the number",
+                Setting::Named("shards"),
+                name = self.name
+            );
+        }
         let connection = Connection::new(self.cluster, session, self.session);
         let prepare = || {
             let warm_starter = WarmStarter::announce(connection.clone(), self.warm_start, pinned)?;
@@ -218,17 +233,17 @@ impl JobBuilder {
     }
 
     /// Builds the job spec. Options that were not set come from the existing job, or else from the
-    /// defaults.
+    /// defaults. An existing job keeps its number of shards, which an operator may have changed.
     pub(super) fn spec(&self, known: Option<JobSpec>) -> JobSpec {
         let known = known.unwrap_or_else(|| JobSpec {
             name: self.name.clone(),
-            shards: self.shards_if_new,
+            shards: self.shards.unwrap_or(self.shards_if_new),
             replicas: 1,
             min_in_sync: 1,
             seed: self.seed_if_new,
         });
         JobSpec {
-            shards: self.shards.unwrap_or(known.shards),
+            shards: known.shards,
             replicas: self.replicas.unwrap_or(known.replicas),
             min_in_sync: self.min_in_sync.unwrap_or(known.min_in_sync),
             seed: self.seed.unwrap_or(known.seed),

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use downpour_client::Arrangement;
+use downpour_client::{Arrangement, ShardCount};
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{Shape, TableSpec, VariableSpec};
@@ -118,7 +118,9 @@ struct Inner {
     name: String,
     dim: u32,
     id: downpour_core::id::VariableId,
-    arrangement: Arrangement,
+    /// The routing salt.
+    salt: u64,
+    shards: ShardCount,
 }
 
 impl TableHandle {
@@ -126,9 +128,10 @@ impl TableHandle {
         name: &str,
         dim: u32,
         id: downpour_core::id::VariableId,
-        arrangement: Arrangement,
+        salt: u64,
+        shards: ShardCount,
     ) -> Self {
-        Self { inner: Arc::new(Inner { name: name.into(), dim, id, arrangement }) }
+        Self { inner: Arc::new(Inner { name: name.into(), dim, id, salt, shards }) }
     }
 
     /// Returns the table's name.
@@ -149,7 +152,7 @@ impl TableHandle {
 
     /// Returns the key order that is cheapest to send.
     pub(crate) fn arrangement(&self) -> Arrangement {
-        self.inner.arrangement
+        Arrangement { salt: self.inner.salt, shards: self.inner.shards.get() }
     }
 
     /// Hashes a value to its key in this table, as [`Features::one`](crate::Features::one) does.

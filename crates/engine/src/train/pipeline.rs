@@ -33,10 +33,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use downpour_client::{
-    Clock, DenseCache, DenseTensor, PullOptions, PullPosition, PushBatch, PushOutcome, PushTicket,
-    Ramp, RowGradients, Session, SharedFloats, Slot, StepRound, WorkGuard,
+    Clock, DenseCache, DenseTensor, MarkedShards, PullOptions, PullPosition, PushBatch,
+    PushOutcome, PushTicket, Ramp, RowGradients, Session, SharedFloats, Slot, StepRound, WorkGuard,
 };
-use downpour_core::id::{ShardId, VariableId};
+use downpour_core::id::VariableId;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_node::trace::Span;
 use futures::StreamExt as _;
@@ -477,10 +477,8 @@ impl Push {
             floats: gradients.into(),
         });
         let marks_all = is_marked && self.covered.is_group;
-        let marked_shards = if marks_all { state.view.spec.shards } else { 0 };
-        let marked_shards = Vec::from_iter((0..marked_shards).map(ShardId));
         let batch = PushBatch {
-            marked_shards: &marked_shards,
+            marked_shards: if marks_all { MarkedShards::All } else { MarkedShards::None },
             clock: self.clock,
             rows: rows.collect(),
             dense: dense.collect(),

@@ -205,7 +205,10 @@ impl PushReplayer {
         let is_current = |since, job: &JobState| {
             let revision = |variable: &Variable| variable.history.revision;
             let before = job.view.variables.iter().map(revision);
-            assigned < Some(since) && before.eq(now.variables.iter().map(revision))
+            let has_same_shards = job.view.requests.resharded_by == now.requests.resharded_by;
+            assigned < Some(since)
+                && has_same_shards
+                && before.eq(now.variables.iter().map(revision))
         };
         let kept = self.kept.take().filter(|kept| is_current(kept.since, &kept.job));
         let dense = match loaded.basis.take() {
@@ -228,10 +231,10 @@ impl PushReplayer {
         if state.is_incomplete {
             return None;
         }
-        let missed = self.pushes.iter().map(|push| Missed {
-            push,
-            sequences: push.receipt.sequences.of_shards(view.spec.shards),
-        });
+        let missed = self
+            .pushes
+            .iter()
+            .map(|push| Missed { push, sequences: push.receipt.sequences.of_shards(view) });
         let missed = Vec::from_iter(missed);
         for state in state.variables.values_mut() {
             state.pieces.sort_unstable_by_key(|piece| piece.entries.start);

@@ -10,6 +10,7 @@ pub(crate) mod delete;
 mod describe;
 mod list;
 mod pause;
+mod reshard;
 mod set;
 mod set_consistency;
 
@@ -31,6 +32,8 @@ pub(crate) enum Command {
     Set(Box<set::Args>),
     /// Change a job's consistency mode
     SetConsistency(set_consistency::Args),
+    /// Change a job's number of shards, even during training
+    Reshard(reshard::Args),
 }
 
 impl Command {
@@ -43,6 +46,7 @@ impl Command {
             Self::Delete(args) => delete::run(args, format).await,
             Self::Set(args) => set::run(*args, format).await,
             Self::SetConsistency(args) => set_consistency::run(args, format).await,
+            Self::Reshard(args) => Box::pin(reshard::run(args, format)).await,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Loads shards from checkpoint files. Until its files are read and verified, a shard is not
 //! hosted, and requests for it get a retryable error.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,9 +11,9 @@ use anyhow::{Context as _, ensure};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
-use downpour_checkpoint::repository::chain_files;
+use downpour_checkpoint::repository::{Repository, chain_files};
 use downpour_checkpoint::store::Access;
-use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
+use downpour_core::cluster::attachment::{ATTACHMENT_SHARD, AttachmentName};
 use downpour_core::cluster::checkpoint::RestoreSpec;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ServerRef, ShardId};
@@ -22,6 +23,7 @@ use downpour_proto::v1::WorkKind;
 use tokio::sync::SemaphorePermit;
 use tracing::{info, warn};
 
+use crate::host::checkpoint::assemble::{OutOfMemory, Wanted, assemble};
 use crate::host::checkpoint::failures::Severity;
 use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
@@ -35,11 +37,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lowest expected load throughput, in bytes per second.
 const LOADED_BYTES_PER_S_MIN: u64 = 10 << 20;
-
-/// The error for an intact shard that does not fit in memory.
-#[derive(Debug, thiserror::Error)]
-#[error("the memory limit is reached; add servers or raise --memory-limit")]
-struct OutOfMemory;
 
 /// Returns the checkpoint that `me` must load the shard from, if it is the primary of the epoch in
 /// which the job was restored or the shard rolled back.
@@ -136,14 +133,41 @@ async fn load(
         anyhow::Ok((repository, chain))
     };
     let (repository, chain) = release_if_stalled(permit, STALL_TIMEOUT, finding).await?;
+    let chain: Arc<[Manifest]> = chain.into();
     let newest @ Manifest { job, .. } = chain.last().context("the checkpoint chain is empty")?;
-    ensure!(
-        job.shards == view.spec.shards && job.seed == view.spec.seed,
-        "the checkpoint's shard count or seed differs from the job's"
-    );
-    let identity = ShardIdentity { shard, shards: view.spec.shards, seed: view.spec.seed };
+    ensure!(job.seed == view.spec.seed, "the checkpoint's seed differs from the job's");
+    let mut state = if job.shards == view.spec.shards {
+        let identity = ShardIdentity { shard, shards: job.shards, seed: job.seed };
+        load_files(server, &repository, &chain, identity, permit).await?
+    } else {
+        let wanted = Wanted { shards: &[shard], count: view.spec.shards, may_repeat: true };
+        let process = Arc::clone(&server.process);
+        let is_full = move || process.memory.is_persistently_full();
+        let assembling = Box::pin(assemble(&repository, &chain, wanted, is_full));
+        let mut states = release_if_stalled(permit, STALL_TIMEOUT, assembling).await?;
+        states.pop().context("no shard was built")?
+    };
+    if shard == ATTACHMENT_SHARD {
+        // The job does not use an attachment that the coordinator has found damaged.
+        let mut names = newest.attachments();
+        names.retain(|&name| view.requests.attachments.is_stored(name));
+        let reading = load_attachments(&repository, &job.name, names, &mut state);
+        release_if_stalled(permit, STALL_TIMEOUT, reading).await?;
+    }
+    Ok(state)
+}
+
+/// Loads a shard, without attachments, from its own files in `chain`.
+async fn load_files(
+    server: &Arc<ServerState>,
+    repository: &Repository,
+    chain: &[Manifest],
+    identity: ShardIdentity,
+    permit: &mut Option<SemaphorePermit<'_>>,
+) -> anyhow::Result<ShardState> {
+    let shard = identity.shard;
     let mut loader = Loader::new(identity);
-    for (manifest, file) in chain_files(&chain, shard)? {
+    for (manifest, file) in chain_files(chain, shard)? {
         let loading = async {
             let reader = repository.open_file(manifest, shard).await?;
             let server = Arc::clone(server);
@@ -156,20 +180,23 @@ async fn load(
         let transfer_time = Duration::from_secs(file.entry.bytes / LOADED_BYTES_PER_S_MIN);
         loader = release_if_stalled(permit, STALL_TIMEOUT + transfer_time, loading).await?;
     }
-    let mut state = loader.finish()?;
-    if shard == ATTACHMENT_SHARD {
-        // The job does not use an attachment that the coordinator has found damaged.
-        let mut names = newest.attachments();
-        names.retain(|&name| view.requests.attachments.is_stored(name));
-        for name in names {
-            let reading = repository.attachment(&job.name, name);
-            let content = release_if_stalled(permit, STALL_TIMEOUT, reading).await?;
-            for index in 0..name.chunks() {
-                state.attachments.append(AttachmentChunk::of(name, &content, index));
-            }
+    Ok(loader.finish()?)
+}
+
+/// Adds stored attachments of `job` to a shard.
+pub(super) async fn load_attachments(
+    repository: &Repository,
+    job: &str,
+    names: BTreeSet<AttachmentName>,
+    state: &mut ShardState,
+) -> anyhow::Result<()> {
+    for name in names {
+        let content = repository.attachment(job, name).await?;
+        for index in 0..name.chunks() {
+            state.attachments.append(AttachmentChunk::of(name, &content, index));
         }
     }
-    Ok(state)
+    Ok(())
 }
 
 /// Awaits `work`, releasing `permit` if it takes longer than `time_limit`.

@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use downpour_checkpoint::Error;
 use downpour_checkpoint::head::ShardIdentity;
 use downpour_checkpoint::manifest::ShardEntry;
@@ -61,6 +61,11 @@ const SMALL_CONCURRENCY: usize = 32;
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout per coordinator for reporting saved shards.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The error for a shard whose successors would lack the contributions to a round.
+#[derive(Debug, thiserror::Error)]
+#[error("a worker has stopped in the middle of a synchronous round; try again")]
+struct OpenRound;
 
 /// Identifies one shard's part of a checkpoint in one primary epoch.
 type Part = (ShardKey, PrimaryEpoch, String);
@@ -161,7 +166,11 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
                 continue;
             };
             if !has_ended(&server, job, &part.2) {
-                failed(&server, part, &error, Severity::of(&error, Error::is_refusal));
+                let severity = match error.is::<OpenRound>() {
+                    true => Severity::Permanent,
+                    false => Severity::of(&error, Error::is_refusal),
+                };
+                failed(&server, part, &error, severity);
                 pause = RETRY_DELAY;
             }
         }
@@ -280,6 +289,12 @@ async fn store(
     let previous = previous.filter(|_| newer_than == Lsn::ZERO).map(|(_, lsn)| lsn);
     let (snapshot, changes, lsn, full_bytes) = {
         let mut shard = hosted.shard.lock();
+        if view.requests.reshard.is_some() {
+            ensure!(shard.is_sealed(), "the shard still accepts pushes");
+            if shard.state().contributed_bytes() > 0 {
+                return Err(OpenRound.into());
+            }
+        }
         let open = if shard.epoch() == epoch { shard.open_checkpoint(newer_than) } else { None };
         let open = open.context("this server is no longer the shard's primary")?;
         let changes = previous.and_then(|lsn| shard.open_checkpoint(lsn));

@@ -36,6 +36,10 @@ pub(crate) async fn install_snapshot(
     let unknown =
         || Status::unavailable(format!("job {} is not known on this server yet", key.job));
     let view = server.view(key.job).ok_or_else(unknown)?;
+    // The view and the snapshot may otherwise be from different sides of a reshard.
+    if !view.shards.iter().any(|route| route.epoch.series() == epoch.series()) {
+        return Err(Status::unavailable(format!("this server has no view of epoch {epoch}")));
+    }
     if view.route(key.shard).is_none() {
         return Err(Invalid::new("header.shard", "is not a shard of the job").into());
     }

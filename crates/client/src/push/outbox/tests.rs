@@ -644,3 +644,29 @@ fn part_carries_its_read_position_also_when_resent() {
     let [(done, Ok(outcome))] = &completed[..] else { panic!("{completed:?}") };
     assert_eq!((*done, outcome.stale_clocks), (push, Some(3)));
 }
+
+#[test]
+fn new_shards_start_at_sequence_one() {
+    let route = Route { epoch: PrimaryEpoch(1001), primary: Some(server(2, 2)) };
+    let mut outbox = one_shard();
+    outbox.push(1, 1, vec![part(ShardId(0), 1, 1)]);
+    let sends = outbox.sends(START);
+    outbox.reply(sends[0].stream, reply(&sends[0], &done(1)), START).unwrap();
+    outbox.replace_shards([route; 3].into_iter());
+    outbox.push(2, 2, vec![part(ShardId(0), 2, 1), part(ShardId(2), 2, 1)]);
+    let sends = outbox.sends(START);
+    let parts = sends.iter().flat_map(|send| &send.request.parts);
+    let sent = Vec::from_iter(parts.map(|part| (part.shard, part.epoch, part.sequence)));
+    assert_eq!(sent, [(0, 1001, 1), (2, 1001, 1)]);
+}
+
+#[test]
+fn push_to_replaced_shards_is_unknown_and_never_resent() {
+    let route = Route { epoch: PrimaryEpoch(1001), primary: Some(server(2, 2)) };
+    let mut outbox = one_shard();
+    let push = outbox.push(1, 1, vec![part(ShardId(0), 1, 1)]);
+    outbox.replace_shards([route; 3].into_iter());
+    let completed = outbox.take_completed();
+    assert!(matches!(completed[..], [(id, Err(Error::Unknown { .. }))] if id == push));
+    assert!(outbox.failed().is_some() && outbox.sends(LATER).is_empty());
+}

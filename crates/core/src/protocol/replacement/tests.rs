@@ -12,6 +12,7 @@ fn job(id: u64) -> Job<'static> {
         shards: Shards::Served,
         load: Load::Complete,
         location: Location::Current,
+        resharding: Resharding::Complete,
         fresh_start: None,
         is_blank: false,
         is_best_due: false,
@@ -109,4 +110,18 @@ fn successor_without_servers_is_not_awaited_for_long() {
     for goal in [RESTORE, Goal::Best] {
         assert_eq!(steps(goal, &lost), [wait, wait, Refuse(Obstacle::Shards)]);
     }
+}
+
+#[test]
+fn shards_are_replaced_under_workers_and_then_saved() {
+    let at = |resharding| Job { resharding, ..with_worker("other", 4, true) };
+    assert_eq!(steps(Goal::Shards, &at(Resharding::Due)), [Step::Reshard; 3]);
+    assert_eq!(steps(Goal::Shards, &at(Resharding::Stopping)), [WAIT; 3]);
+    assert_eq!(steps(Goal::Shards, &at(Resharding::Failed)), [Refuse(Obstacle::Checkpoint); 3]);
+    let lost = Job { shards: Shards::PartlyLost, ..at(Resharding::Due) };
+    assert_eq!(steps(Goal::Shards, &lost)[2], Refuse(Obstacle::Shards));
+    let unsaved = Job { location: Location::Unsaved, ..at(Resharding::Complete) };
+    assert_eq!(steps(Goal::Shards, &unsaved), [Save; 3]);
+    assert_eq!(steps(Goal::Shards, &at(Resharding::Complete)), [Done; 3]);
+    assert_eq!(steps(Goal::Shards, &job(2)), [Refuse(Obstacle::Superseded); 3]);
 }

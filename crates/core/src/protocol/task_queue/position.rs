@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::{StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskOrigin, TaskQueue};
+use super::{StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskOrigin, TaskQueue, task_number};
+use crate::protocol::marks::Marks;
 
 /// The number of most recently added ranges of time that a job skips.
 pub const SKIPPED_RANGES_MAX: usize = 64;
@@ -81,6 +82,32 @@ impl TaskQueue {
         };
         positions.insert(self.plan.data.clone(), position);
         positions
+    }
+
+    /// Returns true if some of `shards` have applied rows that will be trained again, and others
+    /// have not. One shard with the keys of all of them would apply some rows twice.
+    #[must_use]
+    pub fn is_applied_unevenly(&self, shards: &[Marks]) -> bool {
+        let queue = self.without_leases(0);
+        let number = |position| task_number(self.plan.tasks, self.epoch, position);
+        let returned =
+            queue.returned.iter().map(|&position| (number(position), queue.offset(position)));
+        // The shards of a checkpoint without a barrier may be ahead of its queue.
+        let marked = shards.iter().filter_map(|marks| marks.of_run(self.run));
+        let marked =
+            marked.flat_map(|marks| marks.rows.keys().copied().chain(marks.floor.checked_sub(1)));
+        let unleased = marked.filter(|&task| task >= number(0) + u64::from(queue.next));
+        let own = returned.chain(unleased.map(|task| (task, 0)));
+        let own = own.filter(|&(task, _)| task >= self.floor);
+        let streamed = self.positions().into_values().flat_map(|position| position.tasks);
+        let streamed = streamed.filter_map(|(task, offset)| {
+            task.origin.map(|origin| (origin.run, origin.task, offset))
+        });
+        let mut tasks = own.map(|(task, offset)| (self.run, task, offset)).chain(streamed);
+        tasks.any(|(run, task, offset)| {
+            let applied = |marks: &Marks| marks.applied_rows(run, task).unwrap_or(0).max(offset);
+            shards.windows(2).any(|pair| applied(&pair[0]) != applied(&pair[1]))
+        })
     }
 
     /// Returns the size of the positions in the streams that the job has left, in bytes.

@@ -659,3 +659,22 @@ fn an_unpushed_task_does_not_stop_a_stream() {
     let saved = TaskQueue::from_parts(queue.without_leases(0).to_parts()).unwrap();
     assert_eq!((saved.floor(), saved.offset(0), saved.leased_and_pending()), (0, 9, (0, 1)));
 }
+
+#[test]
+fn only_marks_of_unfinished_tasks_must_agree() {
+    use crate::protocol::marks::{Marks, TaskStep};
+
+    let mut queue = TaskQueue::new(plan(5, 1), 1);
+    advance(&mut queue, 1, wants(2, 0));
+    advance(&mut queue, 1, Advance { done: done([1]), ..wants(1, 0) });
+    let marks = |task, rows| {
+        let mut marks = Marks::default();
+        marks.record(&TaskStep { run: queue.run(), task, rows, floor: 0 });
+        marks
+    };
+    let is_uneven = |task, rows| queue.is_applied_unevenly(&[marks(task, 8), marks(task, rows)]);
+    assert!(is_uneven(0, 4), "the task is started");
+    assert!(!is_uneven(0, 8));
+    assert!(!is_uneven(1, 4), "the task is done");
+    assert!(is_uneven(3, 4), "the shards were saved after the queue");
+}

@@ -4,9 +4,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::repository::Repository;
+use downpour_checkpoint::reshard::check_same_variables;
 use downpour_client::{Coordinators, Error, RejectionKind, fatal_load_failure};
 use downpour_core::cluster::view::JobView;
-use downpour_core::id::JobId;
+use downpour_core::id::{JobId, ShardId};
 use downpour_proto::v1;
 use serde::Serialize;
 
@@ -23,6 +26,7 @@ Examples:
   psctl checkpoint restore /var/lib/downpour/checkpoints ctr
   psctl checkpoint restore s3://models/ctr ctr --as ctr-old --checkpoint 20261121T201500-123-0badcafe
   psctl checkpoint restore s3://models/ctr ctr --replace
+  psctl checkpoint restore s3://models/ctr ctr --shards 256
 
 With a quality limit, the default is the last approved checkpoint.
 
@@ -48,6 +52,9 @@ pub(crate) struct Args {
     /// Replicas per shard [default: the value in the checkpoint]
     #[arg(long, value_name = "COUNT")]
     replicas: Option<u32>,
+    /// Number of shards [default: the value in the checkpoint]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    shards: Option<u32>,
     /// Give up if no further shard is loaded for this long
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = humantime::parse_duration)]
     within: Duration,
@@ -126,6 +133,23 @@ async fn wait_until_loaded(
     }
 }
 
+/// Checks that the shards of a checkpoint fit together, so that their keys can be regrouped.
+async fn check_other_shards(repository: &Repository, manifest: &Manifest) -> anyhow::Result<()> {
+    let chain = repository.chain(manifest.clone()).await?;
+    let shards = BTreeSet::from_iter((0..manifest.job.shards).map(ShardId));
+    let headers = repository.headers(&chain, &shards).await?;
+    check_same_variables(&headers)?;
+    if manifest.would_repeat_batches(&headers)? {
+        print_status!(
+            "warning: checkpoint {} was taken while workers trained, so another number of shards \
+             applies a few of their last batches twice; to avoid that, restore it without --shards \
+             and run `psctl job reshard` later",
+            manifest.checkpoint
+        );
+    }
+    Ok(())
+}
+
 #[derive(Serialize)]
 struct RestoreResult {
     job: String,
@@ -142,6 +166,9 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let CheckpointSelector { from, job, checkpoint } = &args.selector;
     let (repository, manifest) = super::find_approved(from, job, checkpoint.as_deref()).await?;
     let checkpoint = manifest.checkpoint.to_string();
+    if args.shards.is_some_and(|shards| shards != manifest.job.shards) {
+        check_other_shards(&repository, &manifest).await?;
+    }
     let job_name = args.name.as_ref().unwrap_or(&args.selector.job);
     let existing = view_of(&coordinators, job_name).await?;
     if let Some(existing) = existing.as_ref().filter(|_| !args.replace) {
@@ -177,6 +204,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         name: args.name.clone().unwrap_or_default(),
         replace: replaced.is_some(),
         replicas: args.replicas.unwrap_or(0),
+        shards: args.shards.unwrap_or(0),
         ..v1::RestoreJobRequest::default()
     };
     // A signal takes effect after the request, because the job could otherwise appear later.
