@@ -53,6 +53,8 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("write-into-checkpoint", 1),
     ("replace-under-worker", 1),
     ("keep-slow-primary", 1),
+    ("push-after-seal", 6),
+    ("reshard-without-base", 6),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

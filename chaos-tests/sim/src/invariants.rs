@@ -14,5 +14,6 @@ pub(crate) mod ramp;
 pub(crate) mod reads;
 pub(crate) mod records;
 pub(crate) mod replicas;
+pub(crate) mod reshard;
 pub(crate) mod slow;
 pub(crate) mod tasks;

@@ -17,7 +17,7 @@ use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
     acknowledged, coordinators, epochs, handover, isolated, lifecycle, min_in_sync, moves, ramp,
-    records, replicas, slow, tasks,
+    records, replicas, reshard, slow, tasks,
 };
 use crate::options::{Format, Run};
 use crate::report::{self, Events, Outcome};
@@ -106,7 +106,11 @@ fn simulate(run: Run) -> Outcome {
     sim.client("tuner", tuner::run(Rc::clone(&shared)));
     sim.client("reader", tasks::run(Rc::clone(&shared)));
     sim.client("records", records::run(Rc::clone(&shared)));
-    sim.client("lifecycle", lifecycle::run(Rc::clone(&shared)));
+    let lives = lifecycle::run(Rc::clone(&shared));
+    let reshards = reshard::run(Rc::clone(&shared));
+    sim.client("lifecycle", async {
+        tokio::try_join!(Box::pin(lives), Box::pin(reshards)).map(drop)
+    });
     sim.client("waiter", slow::run(Rc::clone(&shared)));
     sim.client("zombie", zombie::run(Rc::clone(&shared)));
     for index in 0..ramp::WORKERS {
