@@ -53,7 +53,7 @@ pub(crate) enum Command {
         words: Vec<OsString>,
     },
     /// Inject faults into a local cluster; passes all arguments to `downpour-chaos`, or with
-    /// `--scenario soak` to chaos-tests/soak.py
+    /// `--scenario soak` or `reshard` to that script in chaos-tests/
     Chaos { args: Vec<OsString> },
     /// Simulate clusters under faults; passes all arguments to `downpour-sim`
     Sim { args: Vec<OsString> },

@@ -45,14 +45,15 @@ pub(crate) fn train(root: &Path, args: &[OsString]) -> Result<()> {
     process::exec(build(root, "demo", &PROGRAMS, "psctl")?.arg("local").args(args))
 }
 
-/// Uses release binaries, so that timing matches production. The soak test uses the wheel.
+/// Uses release binaries, so that timing matches production. The Python scenarios use the wheel.
 pub(crate) fn chaos(root: &Path, args: &[OsString]) -> Result<()> {
     let selects = |scenario: &str| {
         args.windows(2).any(|pair| pair[0] == "--scenario" && pair[1] == scenario)
             || args.contains(&format!("--scenario={scenario}").into())
     };
-    if selects("soak") {
-        return process::exec(sdk::with_kafka(root)?.arg("chaos-tests/soak.py").args(args));
+    if let Some(scenario) = ["soak", "reshard"].into_iter().find(|scenario| selects(scenario)) {
+        let script = format!("chaos-tests/{scenario}.py");
+        return process::exec(sdk::with_kafka(root)?.arg(script).args(args));
     }
     let binaries: &[&str] =
         if selects("workers") { &[CHAOS, GENERATOR, CHAOS_WORKER] } else { &[CHAOS] };
