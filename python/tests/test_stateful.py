@@ -7,8 +7,10 @@ the user's own files must be untouched. `STATEFUL_SEQUENCES` sets the length of 
 import copy
 import itertools
 import json
+import logging
 import os
 import shutil
+import sys
 import tempfile
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
@@ -111,7 +113,16 @@ class Lifecycle(RuleBasedStateMachine):
         self.arrived = []
 
     def teardown(self):
-        self.stack.close()
+        error = sys.exc_info()[1]
+        if isinstance(error, Exception):
+            # Hypothesis reports a failure that does not recur as inconsistent data generation.
+            logging.error("the sequence has failed", exc_info=error)
+        try:
+            self.stack.close()
+        finally:
+            if isinstance(error, SystemExit):
+                # SIGTERM raises it, and Hypothesis would take it for such a failure.
+                raise KeyboardInterrupt from error
 
     @initialize(replicas=st.integers(1, 2), compression=st.sampled_from(["on", "off"]))
     def start(self, replicas, compression):
