@@ -341,6 +341,12 @@ def test_workers_that_hold_batches_may_wait_for_each_other(cluster, job):
     assert counts(job, keys) == [1] * len(keys)
 
 
+def test_accumulating_with_backup_workers_warns(job, caplog):
+    job.consistency = "sync(1)"
+    list(steps_in_groups(Counter(job), job.loader(RECORDS, KEY_SCHEMA, 4), 0, 2))
+    assert caplog.text.count("use no backup workers") == 1
+
+
 def test_a_fault_repeats_no_record_of_any_loop(tmp_path):
     loops = [("async", 0, 3, 2), ("async", 2, 1, 1), ("sync", 0, 1, 1), ("hybrid", 1, 2, 3)]
     with Cluster(tmp_path) as cluster:

@@ -589,6 +589,9 @@ impl StepState {
         self.observe(computation);
         let coverage = self.backlog.push().inspect_err(|_| self.return_untrained())?;
         let covered = self.take_covered();
+        if covered.is_group || coverage.held > 0 {
+            self.warn_of_backup_workers();
+        }
         let dense =
             Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
         // A gradient shows that its variable is trained, even if another worker leaves it frozen.
@@ -611,6 +614,17 @@ impl StepState {
             tasks.cover_unpushed(self.job.connection(), coverage.held);
         }
         Ok(weights)
+    }
+
+    /// Only the latest batch of a step that misses its round is trained again.
+    fn warn_of_backup_workers(&self) {
+        if self.job.session().state().view.consistency.backup_workers() > Some(0) {
+            self.job.warning_log().warn(
+                "backup workers",
+                "this loop accumulates gradients or fetches ahead, so a step that misses its round \
+                 loses batches; to train every batch, use no backup workers",
+            );
+        }
     }
 
     /// Names the batches that the backlog has just counted as pushed.
