@@ -341,6 +341,17 @@ def test_workers_that_hold_batches_may_wait_for_each_other(cluster, job):
     assert counts(job, keys) == [1] * len(keys)
 
 
+def test_moving_on_while_another_worker_holds_batches_warns(cluster, job, caplog):
+    with cluster.job(job.name, worker=1) as worker:
+        counter = hold_the_last_batch(worker, 1)
+        own = Counter(job)
+        for batch in job.loader(RECORDS, KEY_SCHEMA, 4, seed=1):
+            own.push(batch["key"])
+        counter.optimizer.step()
+    assert caplog.text.count("another worker holds batches") == 1
+    assert counts(job) == [2] * len(KEYS)
+
+
 def test_accumulating_with_backup_workers_warns(job, caplog):
     job.consistency = "sync(1)"
     list(steps_in_groups(Counter(job), job.loader(RECORDS, KEY_SCHEMA, 4), 0, 2))

@@ -259,6 +259,14 @@ impl Tasks {
             error => error.into(),
         });
         let view = with_session_error(session, defined).await?;
+        let is_replaced = known.is_some_and(|known| known.generation != view.generation);
+        if is_replaced && unpushed::is_held_by_others(known, session) {
+            tracing::warn!(
+                "job {name:?} moves on to other data while another worker holds batches of the \
+                 previous data without a step; they are never trained if that worker skips them \
+                 or fails, so take the last step directly after the loop"
+            );
+        }
         let leases = TaskLeases::new(&view, &loops.request_seq);
         let layout = layout_of(&view)?;
         let batch_size = read_options.batch_size;
