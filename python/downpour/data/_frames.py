@@ -33,9 +33,8 @@ _NOT_CONVERTIBLE = (pa.ArrowException, OverflowError, TypeError, ValueError)
 def _is(value: object, module: str, *classes: str) -> bool:
     """Like `isinstance`, but does not import the module."""
     loaded = sys.modules.get(module)
-    return loaded is not None and isinstance(
-        value, tuple(getattr(loaded, kind) for kind in classes)
-    )
+    # A module that another thread is still importing lacks its classes.
+    return any(isinstance(value, getattr(loaded, kind, ())) for kind in classes)
 
 
 def _is_pandas(frame: object) -> "TypeGuard[pandas.DataFrame]":
