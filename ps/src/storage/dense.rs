@@ -133,7 +133,7 @@ impl Dense {
         Dense { spec, optimizer, partition, owned, blocks: BTreeMap::new(), snapshots: Vec::new() }
     }
 
-    /// Replaces the optimizer, like [`Table::set_optimizer`](super::table::Table::set_optimizer).
+    /// Replaces the optimizer, like [`Table::configure`](super::table::Table::configure).
     pub(crate) fn set_optimizer(&mut self, optimizer: OptimizerSpec, reset_at: Option<Lsn>) {
         self.optimizer = optimizer;
         let Some(lsn) = reset_at else { return };
