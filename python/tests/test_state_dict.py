@@ -250,13 +250,32 @@ def epochs(loader):
 
 
 def test_a_loader_goes_on_from_a_restore(saved, tmp_path):
+    model = Net()
+    optimizer = saved.optimizer(model)
+    loader = saved.loader(write_clicks(tmp_path / "clicks.parquet", 20), SCHEMA, 10)
+
+    def train_epoch():
+        seen = []
+        for batch in loader:
+            train(model, optimizer, [batch])
+            seen.append(batch.epoch)
+        return seen
+
+    assert train_epoch() == [0, 0]
+    name = saved.save(tmp_path / "first")
+    assert train_epoch() + train_epoch() == [1, 1, 2, 2]
+    saved.restore(name)
+    assert train_epoch() + train_epoch() == [1, 1, 2, 2]
+
+
+def test_a_restore_returns_the_batches_that_had_no_step(saved, tmp_path):
     saved.optimizer(Net())
     loader = saved.loader(write_clicks(tmp_path / "clicks.parquet", 20), SCHEMA, 10)
     assert epochs(loader) == [0, 0]
     name = saved.save(tmp_path / "first")
-    assert epochs(loader) + epochs(loader) == [1, 1, 2, 2]
+    assert epochs(loader) == [1, 1]
     saved.restore(name)
-    assert epochs(loader) + epochs(loader) == [1, 1, 2, 2]
+    assert epochs(loader) + epochs(loader) == [0, 0, 1, 1]
 
 
 @pytest.mark.parametrize("has_state", [False, True])
