@@ -583,7 +583,9 @@ mod tests {
             })?;
             let compressed = shard % 2 == 0;
             let rows = tensors.into_iter();
-            let rows = rows.map(|(variable, keys)| v1::PullRows { variable, keys, compressed, more_tables: traceparent.clone() });
+            let rows = rows.map(|(variable, keys)| v1::PullRows {
+                variable, keys, compressed, more_tables: traceparent.clone()
+            });
             let dense = v1::PullDense {
                 variable: shard, have_lsn: clock, first_block: 1, end_block: shard, compressed,
             };
@@ -624,7 +626,9 @@ mod tests {
             let (learning_rate, beta1_power, beta2_power) = powers;
             let updates = updates.into_iter().map(|(variable, body)| {
                 let update = Some(v1::Update { variable, body, lr_scale: Some(0.5), epoch: 1.5, ..Default::default() });
-                let scalars = v1::StepScalars { variables: 2, learning_rate, missed_steps: variable, beta1_power, beta2_power };
+                let scalars = v1::StepScalars {
+                    variables: 2, learning_rate, missed_steps: variable, beta1_power, beta2_power
+                };
                 v1::ResolvedUpdate { update, steps: vec![clock, 0], scalars: vec![scalars; 2] }
             });
             let rejection = rejected.then_some(v1::Rejection { reason: 3, variable: 1 });
