@@ -502,7 +502,7 @@ pub async fn begin(
         return Err(Failure::Invalid(problem));
     }
     // A request that will be rejected must not take the location over.
-    job.check_no_open_checkpoint().map_err(RaftError::Rejected)?;
+    job.check_may_begin_checkpoint(barrier_timeout_ms > 0).map_err(RaftError::Rejected)?;
     let prepared = async {
         let repository = Repository::new(match request.uri {
             "" => open(uri, Access::Write).await?,
@@ -558,7 +558,8 @@ fn created_ms(job: &Job, now_ms: u64) -> u64 {
     let began = began.filter_map(|checkpoint_spec| {
         CheckpointName::new(checkpoint_spec.checkpoint.as_str()).ok()?.unix_ms()
     });
-    let before = ended.map(|ended| ended.created_ms).chain(began);
+    let open = job.checkpoints.open.iter().map(|open| open.created_ms);
+    let before = ended.map(|ended| ended.created_ms).chain(began).chain(open);
     before.map(|before_ms| before_ms + 1).max().unwrap_or(0).max(now_ms)
 }
 

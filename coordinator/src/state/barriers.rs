@@ -43,6 +43,20 @@ impl State {
         }
     }
 
+    /// Aborts the checkpoint whose barrier gives way to another one, if there is any.
+    pub(super) fn withdraw_barrier(&mut self, id: JobId) {
+        let Some(job) = self.cluster.job(id) else { return };
+        let is_reshard = job.view.requests.reshard.is_some();
+        let earlier_failure = job.checkpoints.failed.clone();
+        let problem = "another checkpoint was requested before all workers had reached the \
+                       barrier; try again";
+        self.abort_checkpoint(id, problem, None);
+        // A reshard that has neither failed nor completed is due again.
+        if is_reshard {
+            self.job_mut(id).checkpoints.failed = earlier_failure;
+        }
+    }
+
     /// Copies the job's current properties, initialized variables, consistency modes and task queue
     /// into the open checkpoint.
     pub(super) fn capture(&mut self, id: JobId) {

@@ -47,7 +47,7 @@ impl State {
         } = start;
         let job = self.job(id)?;
         let shards = job.view.spec.shards as usize;
-        job.check_no_open_checkpoint()?;
+        job.check_may_begin_checkpoint(barrier_timeout_ms > 0)?;
         if new_shards > 0 {
             job.check_reshard(new_shards)?;
         }
@@ -81,6 +81,7 @@ impl State {
             (_, false) => BarrierState::Awaited,
             (_, true) => BarrierState::Complete,
         };
+        self.withdraw_barrier(id);
         let version = self.cluster.version;
         let job = self.job_mut(id);
         // The servers of these shards may have exited, and the base has all that they held.
@@ -334,9 +335,13 @@ fn first_route() -> ShardRoute {
 }
 
 impl Job {
-    /// Rejects a new checkpoint while another one is in progress.
-    pub(crate) fn check_no_open_checkpoint(&self) -> Result<(), Rejection> {
+    /// Rejects a new checkpoint while another one is in progress, unless that one gives way.
+    pub(crate) fn check_may_begin_checkpoint(&self, has_barrier: bool) -> Result<(), Rejection> {
         let Some(open) = &self.view.requests.checkpoint else { return Ok(()) };
+        // A worker that waits for its own checkpoint would never reach the barrier.
+        if open.barrier == BarrierState::Awaited && !has_barrier {
+            return Ok(());
+        }
         Err(Rejection::Conflict(format!(
             "checkpoint {} of job {name:?} is already in progress; wait for it, or run `psctl \
              checkpoint cancel {name}`",

@@ -128,3 +128,20 @@ fn pausing_a_job_aborts_and_rejects_pending_barriers() {
         "all workers had reached the barrier, so the checkpoint continues"
     );
 }
+
+#[test]
+fn awaited_barrier_gives_way_to_a_plain_checkpoint() {
+    let (mut machine, _) = Machine::with_job(1, 1);
+    let worker = machine.open(JOB);
+    machine.apply_ok(start_with_barrier("a"));
+    assert!(matches!(machine.apply(start_with_barrier("b")), Err(Rejection::Conflict(_))));
+
+    let mut reached = machine.clone();
+    reached.reach_barrier(worker, "a");
+    assert!(matches!(reached.apply(start_in("file:///x", "b")), Err(Rejection::Conflict(_))));
+
+    machine.apply_ok(start_in("file:///x", "b"));
+    assert_eq!(machine.barrier_state(), BarrierState::None);
+    assert!(machine.failure().contains("another checkpoint"), "{}", machine.failure());
+    assert_eq!(machine.pending_deletions(), ["a"]);
+}

@@ -92,8 +92,12 @@ impl Coordinators {
             }
             let open = self.checkpoints(job).await?.0.open.and_then(|open| open.spec);
             match open {
-                // A checkpoint that fails in another location gives way to the next request.
-                Some(open) if uri.is_empty() || open.uri == uri => {
+                // A checkpoint that waits for workers, or fails in another location, gives way to
+                // the next request.
+                Some(open)
+                    if open.barrier() != v1::CheckpointBarrier::Pending
+                        && (uri.is_empty() || open.uri == uri) =>
+                {
                     drop(self.wait_for_checkpoint(job, &open.checkpoint, timeout, |_| ()).await?);
                 }
                 _ => sleep(POLL_INTERVAL).await,
