@@ -139,7 +139,7 @@ impl Puller {
         loop {
             if !work.is_empty() && retry_at <= Instant::now() {
                 let state = changes.borrow_and_update().clone();
-                if state.view.requests.resharded_by != job.view.requests.resharded_by {
+                if !state.view.has_same_shards(&job.view) {
                     return Ok(None);
                 }
                 let bytes = self.servers.message_bytes();

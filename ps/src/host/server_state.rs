@@ -242,7 +242,7 @@ impl ServerState {
             return;
         }
         // This comes first, because snapshots of the new shards are accepted with the view.
-        if known.is_some_and(|known| known.requests.resharded_by != view.requests.resharded_by) {
+        if known.is_some_and(|known| !known.has_same_shards(&view)) {
             self.switch_shards(&view);
         }
         self.jobs.write().insert(view.job, Arc::clone(&view));

@@ -225,9 +225,9 @@ impl Session {
     ) -> Result<T, Error> {
         loop {
             let state = self.state();
-            let before = state.view.requests.resharded_by.clone();
+            let before = state.clone();
             let result = read(state).await;
-            if result.is_ok() || self.state().view.requests.resharded_by == before {
+            if result.is_ok() || self.state().view.has_same_shards(&before.view) {
                 return result;
             }
         }

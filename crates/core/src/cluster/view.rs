@@ -29,6 +29,12 @@ pub struct JobView {
 }
 
 impl JobView {
+    /// Returns false if the job was resharded between the two views.
+    #[must_use]
+    pub fn has_same_shards(&self, other: &Self) -> bool {
+        self.requests.resharded_by == other.requests.resharded_by
+    }
+
     /// Returns the job name that a certificate must cover. For a temporary job, this is the job
     /// whose checkpoint it holds.
     #[must_use]

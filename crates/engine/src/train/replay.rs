@@ -205,7 +205,7 @@ impl PushReplayer {
         let is_current = |since, job: &JobState| {
             let revision = |variable: &Variable| variable.history.revision;
             let before = job.view.variables.iter().map(revision);
-            let has_same_shards = job.view.requests.resharded_by == now.requests.resharded_by;
+            let has_same_shards = job.view.has_same_shards(now);
             assigned < Some(since)
                 && has_same_shards
                 && before.eq(now.variables.iter().map(revision))
