@@ -76,6 +76,8 @@ const OMITTED_IF_UNSET: &[&str] = &[
     "TaskQueuePlan.shape",
     "TableSpec.row_format",
     "SnapshotMetadata.marks",
+    "RunMarks.asynchronous_tasks",
+    "RunMarks.asynchronous_rows",
     "TaskQueueRecord.stream",
     "TaskQueueRecord.earlier_cursors",
     "TaskQueueRecord.validation",

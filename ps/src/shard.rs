@@ -381,7 +381,7 @@ impl Shard {
     /// Applies the coordinator's newest view of the job: its routes, variables and closed sessions.
     pub fn on_view(&mut self, view: Arc<JobView>) {
         // After a reshard, the same number stands for other keys.
-        let is_replaced = view.requests.resharded_by != self.view.requests.resharded_by;
+        let is_replaced = !view.has_same_shards(&self.view);
         let route = view.route(self.id).filter(|_| !is_replaced).cloned();
         self.view = view;
         match route {
@@ -539,10 +539,7 @@ impl Shard {
         }
         // A step that is trained again still consumes its sequence number, and waits for the
         // commit of the original.
-        if self.state.dedup_table().marks.is_repeat(&push.steps) {
-            push.steps.clear();
-            push.updates.clear();
-        }
+        self.state.drop_repeated(&mut push);
         let staleness = context.read.map(|read| self.staleness(read));
         self.limit_counters(&push, headroom);
         let freed = self.make_room(&push, headroom);

@@ -10,7 +10,9 @@ import numpy as np
 import pytest
 from clusters import JOB, KEYS, Cluster, Counter, Follower, counts, export, listed, wait_until
 from support import PROGRAMS
-from test_streams import Folder, count
+from test_streams import SCHEMA, Folder, count
+
+import downpour
 
 
 @pytest.fixture
@@ -58,6 +60,30 @@ def test_worker_goes_on_through_a_reshard(tmp_path, location):
         assert counts(job) == [records] * len(KEYS)
         after = cluster.describe()
         assert (after["job"], after["shards"]) == (before["job"], 5)
+
+
+def test_reshard_waits_for_a_validation_and_keeps_its_best_model(tmp_path, location):
+    with Cluster(tmp_path) as cluster, ExitStack() as stack:
+        job = cluster.job(location, shards=2)
+        counter = Counter(job)
+        models = []
+        children = []
+
+        def evaluate():
+            models.append(counts(job))
+            if not children:
+                # The barrier now waits for the rest of this task, and the worker for its save.
+                children.append(stack.enter_context(resharding(cluster, 5)))
+                wait_until(lambda: cluster.coordinator.count("checkpoint started"))
+            return {"score": 1 / len(models)}
+
+        validation = downpour.Validation(evaluate, "3steps", "score:max", keep_best=True)
+        data = {"key": np.tile(KEYS, 64)}
+        for batch in job.loader(data, SCHEMA, 8, validation=validation):
+            counter.push(batch["key"])
+        assert children[0].wait(120) == 0
+        assert cluster.describe()["shards"] == 5
+        assert counts(job) == models[0] != models[-1]
 
 
 @pytest.mark.full

@@ -1,3 +1,5 @@
+use std::collections::BTreeMap;
+
 use downpour_core::model::spec::check_range;
 use downpour_core::protocol::marks::{MARKS_MAX, RunMarks, TaskStep};
 
@@ -18,17 +20,34 @@ impl From<v1::TaskStep> for TaskStep {
 impl From<&RunMarks> for v1::RunMarks {
     fn from(marks: &RunMarks) -> Self {
         let (tasks, rows) = marks.rows.iter().unzip();
-        Self { run: marks.run, floor: marks.floor, tasks, rows }
+        let (asynchronous_tasks, asynchronous_rows) = marks.asynchronous_rows.iter().unzip();
+        Self {
+            run: marks.run,
+            floor: marks.floor,
+            tasks,
+            rows,
+            asynchronous_tasks,
+            asynchronous_rows,
+        }
     }
 }
 
 impl TryFrom<v1::RunMarks> for RunMarks {
     type Error = Invalid;
 
-    fn try_from(v1::RunMarks { run, floor, tasks, rows }: v1::RunMarks) -> Result<Self, Invalid> {
-        let count = tasks.len() as u64;
-        check_range("marks.tasks", count, 0, MARKS_MAX as u64)?;
-        check_range("marks.rows", rows.len() as u64, count, count)?;
-        Ok(Self { run, floor, rows: tasks.into_iter().zip(rows).collect() })
+    fn try_from(marks: v1::RunMarks) -> Result<Self, Invalid> {
+        Ok(Self {
+            run: marks.run,
+            floor: marks.floor,
+            rows: rows_by_task(marks.tasks, marks.rows)?,
+            asynchronous_rows: rows_by_task(marks.asynchronous_tasks, marks.asynchronous_rows)?,
+        })
     }
+}
+
+fn rows_by_task(tasks: Vec<u64>, rows: Vec<u64>) -> Result<BTreeMap<u64, u64>, Invalid> {
+    let count = tasks.len() as u64;
+    check_range("marks.tasks", count, 0, MARKS_MAX as u64)?;
+    check_range("marks.rows", rows.len() as u64, count, count)?;
+    Ok(tasks.into_iter().zip(rows).collect())
 }

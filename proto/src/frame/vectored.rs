@@ -435,7 +435,7 @@ impl Gather for v1::ResolvedUpdate {
         if let Some(update) = &self.update {
             out.message(1, update);
         }
-        out.fixed(2, &self.steps);
+        out.fixed(2, &self.step_counts);
         self.scalars.iter().for_each(|scalars| out.small(3, scalars));
     }
 }
@@ -629,7 +629,7 @@ mod tests {
                 let scalars = v1::StepScalars {
                     variables: 2, learning_rate, missed_steps: variable, beta1_power, beta2_power
                 };
-                v1::ResolvedUpdate { update, steps: vec![clock, 0], scalars: vec![scalars; 2] }
+                v1::ResolvedUpdate { update, step_counts: vec![clock, 0], scalars: vec![scalars; 2] }
             });
             let rejection = rejected.then_some(v1::Rejection { reason: 3, variable: 1 });
             let updates = updates.chain([v1::ResolvedUpdate::default()]).collect();

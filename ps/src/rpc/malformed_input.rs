@@ -93,7 +93,7 @@ fn some_records() -> v1::ShardRecords {
         rejection: None,
         updates: vec![v1::ResolvedUpdate {
             update: Some(update),
-            steps: vec![1],
+            step_counts: vec![1],
             scalars: vec![v1::StepScalars {
                 variables: 1,
                 learning_rate: -1.0,

@@ -660,7 +660,7 @@ mod tests {
             let part = v1::PushPart { shard, epoch, sequence, updates, rollback_epoch, read };
             let resolved = part.updates.iter().map(|update| v1::ResolvedUpdate {
                 update: Some(update.clone()),
-                steps: vec![max],
+                step_counts: vec![max],
                 scalars: vec![v1::StepScalars {
                     variables: u32::from(u16::MAX),
                     learning_rate: 1.0,

@@ -451,7 +451,7 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
         rejection: None,
         updates: vec![v1::ResolvedUpdate {
             update: Some(update),
-            steps: vec![1],
+            step_counts: vec![1],
             scalars: vec![v1::StepScalars {
                 variables: 1,
                 learning_rate: -1.0,

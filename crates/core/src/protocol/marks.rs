@@ -39,6 +39,9 @@ pub struct RunMarks {
     pub floor: u64,
     /// The number of applied rows of each later task.
     pub rows: BTreeMap<u64, u64>,
+    /// The same for only the asynchronous variables, while that number is higher. In `hybrid` mode,
+    /// they take a push at once, although its round may never count it.
+    pub asynchronous_rows: BTreeMap<u64, u64>,
 }
 
 /// The marks of a shard's latest runs, oldest first.
@@ -60,6 +63,21 @@ impl Marks {
         !steps.is_empty() && steps.iter().all(|step| self.contains(step))
     }
 
+    /// Like [`Marks::is_repeat`], for the updates of a push that do not wait for its round.
+    #[must_use]
+    pub fn is_asynchronous_repeat(&self, steps: &[TaskStep]) -> bool {
+        let is_applied =
+            |step: &TaskStep| self.asynchronous_rows(step.run, step.task) >= Some(step.rows);
+        !steps.is_empty() && steps.iter().all(is_applied)
+    }
+
+    /// Like [`Marks::applied_rows`], for only the asynchronous variables.
+    #[must_use]
+    pub fn asynchronous_rows(&self, run: u64, task: u64) -> Option<u64> {
+        let ahead = self.of_run(run)?.asynchronous_rows.get(&task).copied();
+        ahead.or_else(|| self.applied_rows(run, task))
+    }
+
     /// Returns the mark of a task, which is `u64::MAX` below the floor.
     #[must_use]
     pub fn applied_rows(&self, run: u64, task: u64) -> Option<u64> {
@@ -79,44 +97,71 @@ impl Marks {
         let of_run = |run: u64| {
             let all: Vec<&RunMarks> =
                 shards.iter().map(|marks| marks.of_run(run)).collect::<Option<_>>()?;
-            let lowest = all.into_iter().min_by_key(|marks| marks.floor)?;
+            let lowest = all.iter().min_by_key(|marks| marks.floor)?;
             let applied = |&task: &u64| {
                 Some((task, shards.iter().map(|marks| marks.applied_rows(run, task)).min()??))
             };
-            let rows = lowest.rows.keys().filter_map(applied).collect();
-            Some(RunMarks { run, floor: lowest.floor, rows })
+            let rows = BTreeMap::from_iter(lowest.rows.keys().filter_map(applied));
+            let ahead = |&task: &u64| {
+                let fewest =
+                    shards.iter().map(|marks| marks.asynchronous_rows(run, task)).min()??;
+                (Some(&fewest) > rows.get(&task)).then_some((task, fewest))
+            };
+            let tasks = all.iter().flat_map(|marks| marks.asynchronous_rows.keys());
+            let asynchronous_rows = tasks.filter_map(ahead).take(MARKS_MAX).collect();
+            Some(RunMarks { run, floor: lowest.floor, rows, asynchronous_rows })
         };
         let runs = shards.first().into_iter().flat_map(|first| &first.0);
         Self(runs.filter_map(|marks| of_run(marks.run)).collect())
     }
 
     fn count(&self) -> usize {
-        self.0.iter().map(|marks| marks.rows.len()).sum()
+        self.0.iter().map(|marks| marks.rows.len() + marks.asynchronous_rows.len()).sum()
     }
 
     /// Records that `step` has been applied.
     pub fn record(&mut self, step: &TaskStep) {
-        let known = self.0.iter().rposition(|marks| marks.run == step.run);
+        let marks = self.begin_run(step.run);
+        raise(&mut marks.rows, step);
+        if marks.asynchronous_rows.get(&step.task).is_some_and(|&rows| rows <= step.rows) {
+            marks.asynchronous_rows.remove(&step.task);
+        }
+        if step.floor > marks.floor {
+            marks.floor = step.floor;
+            marks.rows = marks.rows.split_off(&step.floor);
+            marks.asynchronous_rows = marks.asynchronous_rows.split_off(&step.floor);
+        }
+    }
+
+    /// Records that `step` has been applied to the asynchronous variables.
+    pub fn record_asynchronous(&mut self, step: &TaskStep) {
+        if !self.contains(step) {
+            raise(&mut self.begin_run(step.run).asynchronous_rows, step);
+        }
+    }
+
+    /// Returns the marks of a run, for which older runs may have to make room.
+    fn begin_run(&mut self, run: u64) -> &mut RunMarks {
+        let known = self.0.iter().rposition(|marks| marks.run == run);
         let index = known.unwrap_or_else(|| {
             while self.0.len() >= RUNS_MAX || self.count() > EARLIER_MARKS_MAX {
                 self.0.remove(0);
             }
-            self.0.push(RunMarks { run: step.run, ..RunMarks::default() });
+            self.0.push(RunMarks { run, ..RunMarks::default() });
             self.0.len() - 1
         });
-        let marks = &mut self.0[index];
-        let rows = marks.rows.entry(step.task).or_default();
-        *rows = step.rows.max(*rows);
-        if step.floor > marks.floor {
-            marks.floor = step.floor;
-            marks.rows = marks.rows.split_off(&step.floor);
-        }
-        // The unfinished tasks are the oldest and the newest ones.
-        if marks.rows.len() > MARKS_MAX
-            && let Some(&middle) = marks.rows.keys().nth(MARKS_MAX / 2)
-        {
-            marks.rows.remove(&middle);
-        }
+        &mut self.0[index]
+    }
+}
+
+fn raise(marks: &mut BTreeMap<u64, u64>, step: &TaskStep) {
+    let rows = marks.entry(step.task).or_default();
+    *rows = step.rows.max(*rows);
+    // The unfinished tasks are the oldest and the newest ones.
+    if marks.len() > MARKS_MAX
+        && let Some(&middle) = marks.keys().nth(MARKS_MAX / 2)
+    {
+        marks.remove(&middle);
     }
 }
 

@@ -16,9 +16,9 @@ use crate::spec::{Layout, TableHandle};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BatchPlace {
     pub(crate) step: TaskStep,
-    /// The numbers of the shards that have applied the batch.
+    /// The numbers of the shards that have applied the batch to any variable.
     pub(crate) applied_on: Vec<usize>,
-    /// Whether those are all shards.
+    /// Whether all shards have applied it to all variables.
     pub(crate) is_applied: bool,
 }
 

@@ -28,6 +28,9 @@ pub(crate) struct KnownMarks {
 pub(crate) struct TaskMarks {
     /// The rows at which a batch must end.
     pub(crate) ends: BTreeSet<u64>,
+    /// The rows that all shards have applied to all variables.
+    everywhere: Option<u64>,
+    /// The rows that each shard has applied to any variable.
     by_shard: Vec<Option<u64>>,
 }
 
@@ -35,7 +38,7 @@ impl TaskMarks {
     pub(crate) fn place_of(&self, step: TaskStep) -> BatchPlace {
         let shards = 0..self.by_shard.len();
         let applied_on = Vec::from_iter(shards.filter(|&at| self.by_shard[at] >= Some(step.rows)));
-        BatchPlace { step, is_applied: applied_on.len() == self.by_shard.len(), applied_on }
+        BatchPlace { step, is_applied: self.everywhere >= Some(step.rows), applied_on }
     }
 }
 
@@ -66,10 +69,13 @@ impl KnownMarks {
             })??;
             self.run = Some(run);
         }
-        let by_shard = self.by_shard.iter().map(|marks| marks.applied_rows(run, number));
+        let whole = self.by_shard.iter().map(|marks| marks.applied_rows(run, number));
+        let everywhere = whole.clone().min().flatten();
+        let by_shard = self.by_shard.iter().map(|marks| marks.asynchronous_rows(run, number));
         let by_shard = Vec::from_iter(by_shard);
-        let ends = by_shard.iter().flatten().copied().filter(|&rows| rows < u64::MAX).collect();
-        Ok(TaskMarks { ends, by_shard })
+        let ends = whole.chain(by_shard.iter().copied()).flatten();
+        let ends = ends.filter(|&rows| rows < u64::MAX).collect();
+        Ok(TaskMarks { ends, everywhere, by_shard })
     }
 }
 
@@ -95,8 +101,9 @@ pub(super) async fn with_begun_tasks(
     }
     let marks = read(session, known.run, session.state().view.version).await?;
     let first_task = task_number(existing.tasks, known.epoch, 0);
-    let mut runs = marks.iter().filter_map(|marks| marks.of_run(known.run));
-    let has_begun = runs.any(|marks| marks.rows.range(first_task..).next().is_some());
+    let runs = marks.iter().filter_map(|marks| marks.of_run(known.run));
+    let mut tasks = runs.flat_map(|marks| marks.rows.keys().chain(marks.asynchronous_rows.keys()));
+    let has_begun = tasks.any(|&task| task >= first_task);
     Ok(if has_begun { Plan { epochs: plan.epochs, ..existing } } else { plan })
 }
 

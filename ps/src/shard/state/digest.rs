@@ -68,7 +68,7 @@ impl ShardState {
         for marks in &self.dedup_table.marks.0 {
             [marks.run, marks.floor]
                 .into_iter()
-                .chain(marks.rows.values().copied())
+                .chain(marks.rows.values().chain(marks.asynchronous_rows.values()).copied())
                 .for_each(&mut sink);
         }
         for (epoch, previous) in self.lineage.starts() {

@@ -62,7 +62,7 @@ impl ShardState {
     /// not help, because everything buffered belongs to the open round, which cannot end until this
     /// session has contributed.
     pub(super) fn oversized_contribution(&self, push: &Push) -> Option<VariableId> {
-        let contributes = |update: &&Update| matches!(update.change, Change::Contribution { .. });
+        let contributes = |update: &&Update| update.round().is_some();
         let first = push.updates.iter().find(contributes)?.variable();
         let contributions = || push.updates.iter().filter(contributes);
         let bytes: usize = contributions().map(update_cost).sum();
@@ -83,7 +83,7 @@ impl ShardState {
         let last = self.clock_table.last_round().number;
         let mut late = None;
         push.updates.retain(|update| {
-            let Change::Contribution { round, .. } = update.change else { return true };
+            let Some(round) = update.round() else { return true };
             let over = round <= last || self.contributions.is_over(session, round);
             if over && late.is_none() {
                 late = Some(update.variable());
@@ -130,18 +130,33 @@ impl ShardState {
         }
     }
 
+    /// Removes the updates of a push that the shard has applied for an earlier one.
+    pub(crate) fn drop_repeated(&self, push: &mut Push) {
+        let marks = &self.dedup_table.marks;
+        let contributes = |update: &Update| update.round().is_some();
+        if marks.is_repeat(&push.steps) {
+            push.steps.clear();
+            push.updates.clear();
+        } else if push.updates.iter().any(contributes) && marks.is_asynchronous_repeat(&push.steps)
+        {
+            push.updates.retain(contributes);
+        }
+    }
+
     /// Raises the marks for a push that was applied. A contribution takes effect only if its round
     /// counts it, so its steps wait with it.
     pub(super) fn mark_steps(&mut self, push: &Push) {
-        let round = push.updates.iter().find_map(|update| match update.change {
-            Change::Contribution { round, .. } => Some(round),
-            _ => None,
-        });
+        let marks = &mut self.dedup_table.marks;
+        let round = push.updates.iter().find_map(Update::round);
         let is_late = push.rejection.is_some_and(|own| own.reason == RejectionReason::RoundOver);
-        match round {
-            _ if is_late => {}
-            Some(round) => self.contributions.set_steps(push.session, round, &push.steps),
-            None => push.steps.iter().for_each(|step| self.dedup_table.marks.record(step)),
+        if round.is_none() && !is_late {
+            return push.steps.iter().for_each(|step| marks.record(step));
+        }
+        if push.updates.iter().any(|update| update.round().is_none()) {
+            push.steps.iter().for_each(|step| marks.record_asynchronous(step));
+        }
+        if let Some(round) = round.filter(|_| !is_late) {
+            self.contributions.set_steps(push.session, round, &push.steps);
         }
     }
 

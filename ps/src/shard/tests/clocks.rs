@@ -216,6 +216,29 @@ fn contribution_is_marked_only_when_its_round_counts_it() {
 }
 
 #[test]
+fn asynchronous_part_of_an_uncounted_step_is_applied_once() {
+    let mut pair = pair(1, &Consistency::all(SYNC));
+    let [in_round, at_once] = [1, 100].map(|from| key_on(1, "counts", from));
+    let train = |shard: &mut Shard, session| {
+        let updates = vec![
+            contribution(1, rows(COUNTS, 1, &[in_round], 1.0)),
+            rows(COUNTS, 1, &[at_once], 1.0),
+        ];
+        let steps = vec![TaskStep { run: 1, task: 0, rows: 8, floor: 0 }];
+        ticket(push(shard, Push { steps, ..push_of(SessionId(session), 1, updates) }));
+    };
+    // The first worker dies before it has reported its clock.
+    train(&mut pair[0], 3);
+    sync(&mut pair);
+    let mut pair = fail_over(pair);
+    train(&mut pair[0], 4);
+    let round = Round { number: 1, contributors: [SessionId(4)].into() };
+    pair[0].end_round(PrimaryEpoch(2), round, Contact::Leased).expect("applied");
+    assert_eq!([in_round, at_once].map(|key| value(&pair[0], key)), [1.0, 1.0]);
+    assert!(pair[0].state().dedup_table().marks.0[0].asynchronous_rows.is_empty());
+}
+
+#[test]
 fn contributions_are_buffered_then_applied_as_one_mean() {
     let mut pair = pair(1, &Consistency::all(SYNC));
     let [one, two] = [1, 100].map(|from| key_on(1, "counts", from));

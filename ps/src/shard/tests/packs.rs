@@ -198,7 +198,7 @@ fn record_has_scalars_once_for_tables_that_are_trained_alike() {
         change(&mut record.updates);
         Push::try_from(record).unwrap_err().field
     };
-    assert_eq!(rejected(|updates| updates[0].steps.truncate(2)), "record.update.steps");
+    assert_eq!(rejected(|updates| updates[0].step_counts.truncate(2)), "record.update.step_counts");
     assert_eq!(rejected(|updates| updates[0].scalars.truncate(1)), "record.update.scalars");
     assert_eq!(rejected(|updates| updates[0].scalars[1].variables = 2), "record.update.scalars");
     assert_eq!(rejected(|updates| updates[0].scalars[1].variables = 0), "record.update.scalars");

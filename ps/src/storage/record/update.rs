@@ -138,10 +138,10 @@ impl Update {
     pub(super) fn resolved(resolved: v1::ResolvedUpdate) -> Result<Self, Invalid> {
         let mut update = Self::unresolved(required("record.update", resolved.update)?)?;
         let mismatch = |field| Invalid::new(field, "must cover each variable of the update once");
-        if resolved.steps.len() != update.runs.len() {
-            return Err(mismatch("record.update.steps"));
+        if resolved.step_counts.len() != update.runs.len() {
+            return Err(mismatch("record.update.step_counts"));
         }
-        for (run, step) in update.runs.iter_mut().zip(resolved.steps) {
+        for (run, step) in update.runs.iter_mut().zip(resolved.step_counts) {
             run.step = step;
         }
         let mut rest = &mut update.runs[..];
@@ -166,6 +166,14 @@ impl Update {
     #[must_use]
     pub fn variable(&self) -> VariableId {
         self.runs[0].variable
+    }
+
+    /// Returns the round that the update contributes to, or `None` if it takes effect at once.
+    pub(crate) fn round(&self) -> Option<u64> {
+        match self.change {
+            Change::Contribution { round, .. } => Some(round),
+            _ => None,
+        }
     }
 
     /// Iterates over the variables, each with its part of the tensors.
@@ -241,7 +249,7 @@ impl From<&Update> for v1::ResolvedUpdate {
                 },
                 ..update.change.to_proto(update.variable(), update.rate)
             }),
-            steps: update.runs.iter().map(|run| run.step).collect(),
+            step_counts: update.runs.iter().map(|run| run.step).collect(),
             scalars: same_scalars.map(shared).collect(),
         }
     }
