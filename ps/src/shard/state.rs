@@ -45,7 +45,7 @@ use crate::storage::averaging::Averaging;
 pub use crate::storage::averaging::Version;
 use crate::storage::dense::{Dense, Partition};
 use crate::storage::interner::Interner;
-use crate::storage::record::{Body, Change, List, Push, Record, Update};
+use crate::storage::record::{Body, Change, Push, Record, Update};
 use crate::storage::rounds::Contributions;
 use crate::storage::snapshot::{
     self, MetadataSource, SnapshotClosed, SnapshotId, Snapshots, rows_chunk,
@@ -493,17 +493,10 @@ impl ShardState {
         for &(id, keys, _) in wanted {
             self.averaging.prefetch(id, keys, version);
         }
-        let hints_from = |first: usize| {
-            let lists = wanted[first..].iter();
-            let lists = lists.map_while(|&(id, keys, _)| Some((self.table(id)?, keys)));
-            RowHints::compute(lists, Access::Pull)
-        };
-        let mut hints = hints_from(0);
+        let lists = wanted.iter().map_while(|&(id, keys, _)| Some((self.table(id)?, keys)));
+        let mut hints = RowHints::compute(lists, Access::Pull);
         let mut floats = BytesMut::new();
-        for (at, &table) in wanted.iter().enumerate() {
-            if hints.have_run_out() {
-                hints = hints_from(at);
-            }
+        for &table in wanted {
             self.pull_table(table, version, &mut floats, &mut hints, out)?;
         }
         Ok(())
@@ -642,12 +635,11 @@ impl ShardState {
                 self.averaging.prefetch(list.variable(), list.keys, Version::Latest);
             }
         }
-        let mut lists = push.lists();
-        let mut hints = self.hints_for_push(lists.clone());
+        let mut hints = self.hints_for_push(push);
         let mut buffers = Buffers::default();
         let mut has_gradients = false;
         let mut applied = ApplyStats::default();
-        while let Some(list) = lists.next() {
+        for list in push.lists() {
             let id = list.variable();
             let Update { change, rate, .. } = list.update;
             if let Change::Contribution { round, gradients } = change {
@@ -663,9 +655,6 @@ impl ShardState {
                 self.averaging.forget_keys(id, list.keys);
             }
             variable.report(&mut applied);
-            if hints.have_run_out() {
-                hints = self.hints_for_push(lists.clone());
-            }
         }
         if has_gradients {
             self.settle_idle_leads(lsn);
@@ -678,9 +667,9 @@ impl ShardState {
         Ok(applied)
     }
 
-    /// Looks up the rows of the next lists together, and prefetches them.
-    fn hints_for_push<'a>(&self, lists: impl Iterator<Item = List<'a>>) -> RowHints {
-        let lists = lists.filter(|list| matches!(list.update.change, Change::Rows { .. }));
+    /// Looks up the rows of all lists together.
+    fn hints_for_push(&self, push: &Push) -> RowHints {
+        let lists = push.lists().filter(|list| matches!(list.update.change, Change::Rows { .. }));
         let lists = lists.filter_map(|list| Some((self.table(list.variable())?, list.keys)));
         RowHints::compute(lists, Access::Push)
     }

@@ -3,21 +3,27 @@
 mod batch;
 
 use downpour_core::id::{Lsn, RowStamp};
-use downpour_core::simd::prefetch::{Prefetcher, prefetch, prefetch_near};
+use downpour_core::simd::prefetch::{Prefetcher, prefetch};
 
 pub(crate) use batch::{ArenaRef, Batch};
 
-use crate::storage::pool::{self, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
+use crate::storage::pool::{self, HALF_PAGE_BYTES, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
 
 /// Number of words in a row header: the key and the [`RowStamp`], each with the low word first.
 pub(crate) const HEADER_WORDS: usize = 4;
 
 const WORD_BYTES: usize = size_of::<u32>();
+/// Maximum number of floats prefetched per row, chosen so that a batch fits into the L2 cache.
+const PREFETCH_FLOATS_MAX: usize = 256;
+const PREFETCH_SLABS_MAX: usize = 32;
+/// The number of slabs of half a page that come first. With hundreds of tables, each has only a few
+/// pages on a shard, and the unused part of a whole one would add a tenth.
+const HALF_PAGES: usize = 12;
 /// The numbers of single pages and of medium slabs that precede the large ones. A new medium or
 /// large slab thus adds less than half to the memory of a table.
-const SLAB_COUNTS: (usize, usize) = (32, 16);
+const SLAB_COUNTS: (usize, usize) = (26, 16);
 /// The same for an arena with [small slabs](Arena::has_small_slabs).
-const SMALL_SLAB_COUNTS: (usize, usize) = (256, 224);
+const SMALL_SLAB_COUNTS: (usize, usize) = (250, 224);
 
 /// Stores rows, each a header and a fixed number of floats, in slabs. Growing adds a slab, and
 /// copies rows only while they take less than a page.
@@ -46,8 +52,14 @@ pub(crate) struct Arena {
 #[derive(Debug)]
 struct RowSlab {
     slab: Slab,
-    len: usize,
-    capacity: usize,
+    len: u32,
+}
+
+impl RowSlab {
+    #[inline(always)]
+    fn len(&self) -> usize {
+        self.len as usize
+    }
 }
 
 impl Arena {
@@ -90,12 +102,15 @@ impl Arena {
     /// # Panics
     /// Panics when the row numbers are exhausted, at about 2^32 rows.
     pub(crate) fn push(&mut self) -> u32 {
-        if self.slabs.last().is_none_or(|rows| rows.len == rows.capacity) {
+        let row_bytes = self.row_bytes();
+        // A new slab may have room for no more rows than the small one that it replaces.
+        while self.slabs.last().is_none_or(|rows| (rows.len() + 1) * row_bytes > rows.slab.bytes())
+        {
             self.grow();
         }
         let last = self.slabs.len() - 1;
         let rows = &mut self.slabs[last];
-        let row = last << self.offset_bits | rows.len;
+        let row = last << self.offset_bits | rows.len();
         rows.len += 1;
         self.len += 1;
         // The highest number is reserved, because the index uses it for "none".
@@ -107,13 +122,16 @@ impl Arena {
 
     #[inline(never)]
     fn grow(&mut self) {
-        let outgrown = self.slabs.pop_if(|rows| rows.slab.bytes() < PAGE_BYTES);
+        let small_bytes_max = slab_bytes(0, SLAB_COUNTS, self.width).min(PAGE_BYTES) - 1;
+        let outgrown = self.slabs.pop_if(|rows| rows.slab.bytes() <= small_bytes_max);
         let small_bytes = (self.len + 1 + self.len / 4) * self.row_bytes();
         let counts = if self.has_small_slabs { SMALL_SLAB_COUNTS } else { SLAB_COUNTS };
         self.bytes -= self.spare.as_ref().map_or(0, Slab::bytes);
         let mut slab = match self.spare.take() {
             Some(spare) => spare,
-            None if self.slabs.is_empty() && small_bytes < PAGE_BYTES => Slab::small(small_bytes),
+            None if self.slabs.is_empty() && small_bytes <= small_bytes_max => {
+                Slab::small(small_bytes)
+            }
             None => Slab::new(slab_bytes(self.slabs.len(), counts, self.width)),
         };
         self.bytes += slab.bytes();
@@ -126,12 +144,7 @@ impl Arena {
         if self.slabs.is_empty() {
             self.slabs.reserve_exact(1);
         }
-        let capacity = capacity(slab.bytes(), self.width);
-        self.slabs.push(RowSlab { slab, len, capacity });
-        // A page may have room for no more rows than the small slab had.
-        if len == capacity {
-            self.grow();
-        }
+        self.slabs.push(RowSlab { slab, len });
     }
 
     /// Removes a row by moving the last row to its place.
@@ -139,7 +152,7 @@ impl Arena {
         let (stride, (slab, offset)) = (self.stride(), split(row, self.offset_bits));
         let (last, others) = self.slabs.split_last_mut().expect("the arena has the row");
         last.len -= 1;
-        let moved = last.len * stride..(last.len + 1) * stride;
+        let moved = last.len() * stride..(last.len() + 1) * stride;
         match others.get_mut(slab) {
             Some(rows) => rows.slab.words_mut()[offset * stride..][..stride]
                 .copy_from_slice(&last.slab.words()[moved]),
@@ -162,7 +175,7 @@ impl Arena {
         let slabs = self.slabs.iter().enumerate().skip(first_slab);
         let offsets = slabs.flat_map(move |(slab, rows)| {
             let first = if slab == first_slab { first_offset } else { 0 };
-            (first..rows.len).map(move |offset| (slab, offset))
+            (first..rows.len()).map(move |offset| (slab, offset))
         });
         offsets.map(|(slab, offset)| (slab << self.offset_bits | offset) as u32)
     }
@@ -170,7 +183,7 @@ impl Arena {
     /// Returns a number greater than every existing row number and no greater than the next one.
     pub(crate) fn end(&self) -> u32 {
         let last = self.slabs.len().saturating_sub(1);
-        let len = self.slabs.last().map_or(0, |rows| rows.len);
+        let len = self.slabs.last().map_or(0, RowSlab::len);
         ((last << self.offset_bits) + len) as u32
     }
 
@@ -207,29 +220,22 @@ impl Arena {
         prefetch(self.header(row).as_ptr());
     }
 
-    /// Prefetches the header and the first `floats` floats of a row.
+    /// Returns the memory of the header and the first `floats` floats of a row, for a prefetch. If
+    /// there is no such row, it is that of the next new one.
     #[inline(always)]
-    pub(crate) fn prefetch_row(&self, row: u32, floats: usize) {
-        Prefetcher::best().range(self.words(row).as_ptr(), HEADER_WORDS + floats);
+    pub(crate) fn extent(&self, row: u32, floats: usize) -> *const [u32] {
+        let (slab, offset) = split(row, self.offset_bits);
+        let Some(rows) = self.slabs.get(slab.min(self.slabs.len().wrapping_sub(1))) else {
+            return &[];
+        };
+        let start = rows.slab.start().as_ptr().wrapping_add(offset.min(rows.len()) * self.stride());
+        std::ptr::slice_from_raw_parts(start, HEADER_WORDS + floats.min(PREFETCH_FLOATS_MAX))
     }
 
-    /// Prefetches the memory for the next `count` new rows, up to the end of the last slab.
-    #[inline]
-    pub(crate) fn prefetch_new(&self, count: usize) {
-        if let Some(RowSlab { slab, len, capacity }) = self.slabs.last().filter(|_| count > 0) {
-            let free = &slab.words()[len * self.stride()..];
-            Prefetcher::best().range(free.as_ptr(), count.min(capacity - len) * self.stride());
-        }
-    }
-
-    /// Prefetches the slab descriptor of a row, or that of the last slab if the number is out of
-    /// range.
+    /// Prefetches the descriptors of the slabs with the oldest rows, which are the most frequent.
     #[inline(always)]
-    pub(crate) fn prefetch_slab(&self, row: u32) {
-        let (slab, _) = split(row, self.offset_bits);
-        prefetch_near(
-            self.slabs.as_ptr().wrapping_add(slab.min(self.slabs.len().saturating_sub(1))),
-        );
+    pub(crate) fn prefetch_first_slabs(&self) {
+        Prefetcher::best().range(self.slabs.as_ptr(), self.slabs.len().min(PREFETCH_SLABS_MAX));
     }
 
     #[inline]
@@ -288,8 +294,9 @@ fn put_u64(words: &mut [u32], value: u64) {
 fn slab_bytes(at: usize, (pages, medium): (usize, usize), width: usize) -> usize {
     let row = (HEADER_WORDS + width) * WORD_BYTES;
     let bytes = match at {
-        _ if at < pages => PAGE_BYTES,
-        _ if at < pages + medium => MEDIUM_BYTES,
+        _ if at < HALF_PAGES => HALF_PAGE_BYTES,
+        _ if at < HALF_PAGES + pages => PAGE_BYTES,
+        _ if at < HALF_PAGES + pages + medium => MEDIUM_BYTES,
         _ => LARGE_BYTES,
     };
     pool::slab_bytes(bytes.max(8 * row))

@@ -22,7 +22,9 @@ use parking_lot::Mutex;
 pub(crate) use chunk::{CHUNK_BYTES, mapped_bytes};
 use chunk::{Mapping, PageSize, spare_chunk};
 
-/// Size in bytes of the smallest slab, which is one memory page and one index page.
+/// Slab size in bytes for the first rows of a table.
+pub(crate) const HALF_PAGE_BYTES: usize = PAGE_BYTES / 2;
+/// Size in bytes of one memory page and one index page.
 pub(crate) const PAGE_BYTES: usize = 4 << 10;
 /// Slab size in bytes for tables that have outgrown single pages.
 pub(crate) const MEDIUM_BYTES: usize = 32 << 10;
@@ -32,7 +34,7 @@ pub(crate) const LARGE_BYTES: usize = 256 << 10;
 /// Number of words in a cache line.
 pub(crate) const LINE_WORDS: usize = 16;
 
-/// Number of cache lines in the smallest slab.
+/// Number of cache lines in a page.
 pub(crate) const PAGE_LINES: usize = PAGE_BYTES / size_of::<Line>();
 
 /// 64 bytes, which is exactly one cache line within a slab.
@@ -41,9 +43,11 @@ pub(crate) type Line = [u32; LINE_WORDS];
 /// A uniquely owned buffer of `u32` words. Its initial contents are arbitrary: zeros, or data left
 /// by the previous owner.
 #[derive(Debug)]
+// Without padding, a slab and its number of rows take a quarter of a cache line.
+#[repr(C, packed(4))]
 pub(crate) struct Slab {
     start: NonNull<u32>,
-    bytes: usize,
+    bytes: u32,
 }
 
 // SAFETY: a slab owns its words like a `Box<[u32]>`, and shares nothing with another slab.
@@ -52,22 +56,25 @@ unsafe impl Send for Slab {}
 unsafe impl Sync for Slab {}
 
 impl Slab {
-    /// Allocates a page-aligned slab of [`slab_bytes`]`(bytes)` bytes.
+    /// Allocates a slab that is aligned to a cache line, of [`slab_bytes`]`(bytes)` bytes.
     pub(crate) fn new(bytes: usize) -> Slab {
-        let bytes = slab_bytes(bytes);
-        Slab { start: allocate(bytes).cast(), bytes }
+        Slab::allocate(slab_bytes(bytes))
     }
 
-    /// Allocates a slab of less than a page from the heap.
+    /// Allocates a slab of exactly `bytes` bytes, which must be less than a page.
     pub(crate) fn small(bytes: usize) -> Slab {
         assert!((1..PAGE_BYTES).contains(&bytes), "a small slab is a part of a page");
-        SMALL_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
-        Slab { start: allocate(bytes).cast(), bytes }
+        Slab::allocate(bytes)
+    }
+
+    fn allocate(bytes: usize) -> Slab {
+        let size = u32::try_from(bytes).expect("eight rows take less than 4 GiB");
+        Slab { start: allocate(bytes).cast(), bytes: size }
     }
 
     /// Returns the slab's size, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes as usize
     }
 
     /// Returns a pointer to the first word.
@@ -81,7 +88,7 @@ impl Slab {
     pub(crate) fn words(&self) -> &[u32] {
         // SAFETY: `start` points to `bytes` initialized, aligned bytes that `self` owns
         // exclusively.
-        unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.bytes / size_of::<u32>()) }
+        unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.bytes() / size_of::<u32>()) }
     }
 
     /// Returns the slab's contents, mutably.
@@ -89,7 +96,7 @@ impl Slab {
     pub(crate) fn words_mut(&mut self) -> &mut [u32] {
         // SAFETY: as in `words`, and `self` is borrowed mutably.
         unsafe {
-            std::slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes / size_of::<u32>())
+            std::slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes() / size_of::<u32>())
         }
     }
 }
@@ -134,20 +141,17 @@ impl Drop for Page {
     }
 }
 
-static SMALL_BYTES: AtomicU64 = AtomicU64::new(0);
+static HEAP_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// Returns the memory of all chunks and small slabs, in bytes.
+/// Returns the memory of all chunks and of the slabs on the heap, in bytes.
 pub(crate) fn total_bytes() -> u64 {
-    mapped_bytes() + SMALL_BYTES.load(Ordering::Relaxed)
+    mapped_bytes() + HEAP_BYTES.load(Ordering::Relaxed)
 }
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        if self.bytes < PAGE_BYTES {
-            SMALL_BYTES.fetch_sub(self.bytes as u64, Ordering::Relaxed);
-        }
         // SAFETY: `new` allocated exactly this range, and no reference outlives `self`.
-        unsafe { free(self.start.cast(), self.bytes) };
+        unsafe { free(self.start.cast(), self.bytes()) };
     }
 }
 
@@ -155,14 +159,20 @@ impl Drop for Slab {
 /// allocation instead, so that an overrun or a use after free is reported.
 const ON_HEAP: bool = cfg!(any(downpour_asan, fuzzing));
 
+fn is_on_heap(bytes: usize) -> bool {
+    ON_HEAP || slab_bytes(bytes) != bytes
+}
+
 fn heap_layout(bytes: usize) -> Layout {
-    let alignment = if bytes < PAGE_BYTES { align_of::<u64>() } else { PAGE_BYTES };
+    let alignment =
+        if slab_bytes(bytes) == bytes { bytes.min(PAGE_BYTES) } else { align_of::<u64>() };
     Layout::from_size_align(bytes, alignment).expect("a slab is a valid layout")
 }
 
 /// Allocates initialized memory. `bytes` must be less than a page, or a result of [`slab_bytes`].
 fn allocate(bytes: usize) -> NonNull<u8> {
-    if ON_HEAP || bytes < PAGE_BYTES {
+    if is_on_heap(bytes) {
+        HEAP_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
         // SAFETY: the layout has a nonzero size.
         let start = unsafe { alloc_zeroed(heap_layout(bytes)) };
         return NonNull::new(start).unwrap_or_else(|| handle_alloc_error(heap_layout(bytes)));
@@ -177,10 +187,11 @@ fn allocate(bytes: usize) -> NonNull<u8> {
 /// `start` must come from [`allocate`]`(bytes)`, and its memory must no longer be in use.
 unsafe fn free(start: NonNull<u8>, bytes: usize) {
     match SizeClass::for_size(bytes) {
-        // SAFETY: guaranteed by the caller.
-        _ if ON_HEAP || bytes < PAGE_BYTES => unsafe {
-            dealloc(start.as_ptr(), heap_layout(bytes));
-        },
+        _ if is_on_heap(bytes) => {
+            HEAP_BYTES.fetch_sub(bytes as u64, Ordering::Relaxed);
+            // SAFETY: guaranteed by the caller.
+            unsafe { dealloc(start.as_ptr(), heap_layout(bytes)) };
+        }
         Some(class) => class.pool().lock().free(class, start),
         // SAFETY: guaranteed by the caller.
         None => drop(unsafe { Mapping::from_start(start, bytes) }),
@@ -193,33 +204,34 @@ pub(crate) fn slab_bytes(bytes: usize) -> usize {
     SizeClass::for_size(bytes).map_or_else(|| bytes.next_multiple_of(CHUNK_BYTES), SizeClass::bytes)
 }
 
-#[derive(Clone, Copy, Debug)]
-enum SizeClass {
-    Page,
-    Medium,
-    Large,
-}
+/// The slab size of each class, in bytes.
+const CLASS_BYTES: [usize; 7] =
+    [256, 512, 1024, HALF_PAGE_BYTES, PAGE_BYTES, MEDIUM_BYTES, LARGE_BYTES];
 
-static POOLS: [Mutex<Pool>; 3] = [const { Mutex::new(Pool::new()) }; 3];
+static POOLS: [Mutex<Pool>; CLASS_BYTES.len()] = [const { Mutex::new(Pool::new()) }; _];
+
+/// A position in [`CLASS_BYTES`].
+#[derive(Clone, Copy, Debug)]
+struct SizeClass(usize);
 
 impl SizeClass {
     /// Returns the smallest class that holds `bytes`.
     fn for_size(bytes: usize) -> Option<SizeClass> {
-        [SizeClass::Page, SizeClass::Medium, SizeClass::Large]
-            .into_iter()
-            .find(|class| bytes <= class.bytes())
+        CLASS_BYTES.iter().position(|&class| bytes <= class).map(SizeClass)
     }
 
     fn bytes(self) -> usize {
-        match self {
-            SizeClass::Page => PAGE_BYTES,
-            SizeClass::Medium => MEDIUM_BYTES,
-            SizeClass::Large => LARGE_BYTES,
-        }
+        CLASS_BYTES[self.0]
+    }
+
+    /// Returns the size and alignment of the class's chunks. Tables outgrow the smallest
+    /// classes, so those take single pages, which other classes can use afterward.
+    fn chunk_bytes(self) -> usize {
+        if self.bytes() < HALF_PAGE_BYTES { PAGE_BYTES } else { CHUNK_BYTES }
     }
 
     fn pool(self) -> &'static Mutex<Pool> {
-        &POOLS[self as usize]
+        &POOLS[self.0]
     }
 }
 
@@ -232,9 +244,31 @@ struct Pool {
 }
 
 struct Chunk {
-    mapping: Mapping,
+    memory: ChunkMemory,
     taken: Vec<bool>,
     count: usize,
+}
+
+enum ChunkMemory {
+    Mapping(Mapping),
+    Page(Slab),
+}
+
+impl Chunk {
+    fn new(class: SizeClass) -> Self {
+        let memory = match class.chunk_bytes() {
+            PAGE_BYTES => ChunkMemory::Page(Slab::new(PAGE_BYTES)),
+            _ => ChunkMemory::Mapping(spare_chunk()),
+        };
+        Chunk { memory, taken: vec![false; class.chunk_bytes() / class.bytes()], count: 0 }
+    }
+
+    fn start(&self) -> NonNull<u8> {
+        match &self.memory {
+            ChunkMemory::Mapping(mapping) => mapping.start(),
+            ChunkMemory::Page(page) => page.start().cast(),
+        }
+    }
 }
 
 impl Pool {
@@ -246,12 +280,8 @@ impl Pool {
     /// can drain.
     fn allocate(&mut self, class: SizeClass) -> NonNull<u8> {
         let address = self.vacant.first().copied().unwrap_or_else(|| {
-            let chunk = Chunk {
-                mapping: spare_chunk(),
-                taken: vec![false; CHUNK_BYTES / class.bytes()],
-                count: 0,
-            };
-            let address = chunk.mapping.start().addr().get();
+            let chunk = Chunk::new(class);
+            let address = chunk.start().addr().get();
             self.chunks.insert(address, chunk);
             self.vacant.insert(address);
             address
@@ -264,13 +294,13 @@ impl Pool {
         if chunk.count == chunk.taken.len() {
             self.vacant.remove(&address);
         }
-        // SAFETY: the slot ends inside the mapping.
-        unsafe { chunk.mapping.start().add(slot * class.bytes()) }
+        // SAFETY: the slot ends inside the chunk.
+        unsafe { chunk.start().add(slot * class.bytes()) }
     }
 
     fn free(&mut self, class: SizeClass, start: NonNull<u8>) {
         let at = start.addr().get();
-        let address = at & !(CHUNK_BYTES - 1);
+        let address = at & !(class.chunk_bytes() - 1);
         let chunk = self.chunks.get_mut(&address).expect("a slab lies in a chunk of its pool");
         let was_taken = std::mem::take(&mut chunk.taken[(at - address) / class.bytes()]);
         debug_assert!(was_taken, "a slab is freed only once");
@@ -315,14 +345,15 @@ mod tests {
                 (slab.words().first(), slab.words().last()),
                 (Some(&expected), Some(&expected))
             );
-            assert!(slab.start.addr().get().is_multiple_of(PAGE_BYTES));
+            assert!(slab.start.addr().get().is_multiple_of(slab.bytes().min(PAGE_BYTES)));
         }
     }
 
     #[test]
     fn slab_size_is_rounded_up_to_its_class() {
         for (bytes, expected) in [
-            (1, PAGE_BYTES),
+            (1, 256),
+            (HALF_PAGE_BYTES + 1, PAGE_BYTES),
             (PAGE_BYTES, PAGE_BYTES),
             (PAGE_BYTES + 1, MEDIUM_BYTES),
             (LARGE_BYTES, LARGE_BYTES),
@@ -336,11 +367,12 @@ mod tests {
     #[test]
     fn pool_adds_chunks_when_full_and_releases_empty_ones() {
         let mut pool = Pool::new();
+        let class = SizeClass::for_size(LARGE_BYTES).unwrap();
         let slots = CHUNK_BYTES / LARGE_BYTES;
-        let taken: Vec<_> = (0..=slots).map(|_| pool.allocate(SizeClass::Large)).collect();
+        let taken: Vec<_> = (0..=slots).map(|_| pool.allocate(class)).collect();
         assert_eq!((pool.chunks.len(), pool.vacant.len()), (2, 1));
         for start in taken {
-            pool.free(SizeClass::Large, start);
+            pool.free(class, start);
         }
         assert_eq!((pool.chunks.len(), pool.vacant.len()), (0, 0));
     }

@@ -46,6 +46,9 @@ use crate::storage::pool::LINE_WORDS;
 use crate::storage::pull_cache::PullCache;
 use crate::storage::snapshot::{self, RowSnapshots, RowsOut, SnapshotId, SnapshotRange};
 
+/// The most rows of a table that a digest samples as a whole.
+const SMALL_TABLE_ROWS: u64 = 1024;
+
 /// The rows of one table on one shard.
 #[derive(Debug)]
 pub(crate) struct Table {
@@ -438,8 +441,16 @@ impl Table {
 
     /// Like `encode`, but only for the rows whose hash has its low word in `range`. Replicas with
     /// the same rows select the same ones, regardless of memory layout.
+    ///
+    /// A small table would have to read all its rows to find those. It gives all or none instead,
+    /// with the same chance for each row.
     pub(crate) fn sample(&self, range: RangeInclusive<u32>, sink: &mut impl FnMut(u64)) {
-        self.encode_rows(self.rows_in(range).into_iter(), sink);
+        let draw = hash((*range.start()).into(), self.settings.salt) as u32;
+        if self.rows() > SMALL_TABLE_ROWS {
+            self.encode_rows(self.rows_in(range).into_iter(), sink);
+        } else if draw <= range.end() - range.start() {
+            self.encode_rows(self.arena.numbers(), sink);
+        }
         self.lifecycle.encode(false, sink);
     }
 

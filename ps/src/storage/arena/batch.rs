@@ -12,12 +12,9 @@ use downpour_core::id::Lsn;
 use downpour_core::simd::prefetch::Prefetcher;
 use downpour_proto::tensor::Keys;
 
-use super::{Arena, HEADER_WORDS, key_of, put_lsn};
+use super::{Arena, HEADER_WORDS, PREFETCH_FLOATS_MAX, key_of, put_lsn};
 use crate::storage::index::NONE;
 use crate::storage::pool::LINE_WORDS;
-
-/// Maximum number of floats prefetched per row, chosen so that a batch fits into the L2 cache.
-const PREFETCH_FLOATS_MAX: usize = 256;
 
 /// A reference to an arena.
 ///
@@ -170,7 +167,7 @@ impl Arena {
         let stride = self.stride();
         move |row| {
             let (slab, offset) = super::split(row, offset_bits);
-            let rows = slabs.get(slab).filter(|rows| offset < rows.len)?;
+            let rows = slabs.get(slab).filter(|rows| offset < rows.len())?;
             // SAFETY: a slab is large enough for its `len` rows.
             Some(unsafe { rows.slab.start().add(offset * stride) })
         }

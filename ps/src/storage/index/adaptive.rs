@@ -53,6 +53,7 @@ impl Index {
         }
     }
 
+    #[inline(always)]
     pub(crate) fn prefetch(&self, hash: u64) {
         match self {
             Self::Tags(_) => {}
@@ -193,7 +194,11 @@ pub(crate) fn lookup_hints_in_each<'a>(
                 rows[place] = candidates(tags, hash).next().unwrap_or(NONE);
                 continue;
             }
-            Index::Compact(compact) => Buckets::Compact(compact.buckets()),
+            Index::Compact(compact) => {
+                // The wait then overlaps with the hashing of the next keys.
+                index.prefetch(hash);
+                Buckets::Compact(compact.buckets())
+            }
             Index::Paged(paged) => {
                 let page = paged.pages.get(paged.page_number(hash)).unwrap_or(&None);
                 prefetcher.line(page);

@@ -6,7 +6,7 @@ use super::{
     BATCH, BUCKETS, Bucket, PAGE_ROWS, find_in, home, position_in, put, renumber_in, search,
     stored_rows, tag,
 };
-use crate::storage::pool::{PAGE_BYTES, Slab};
+use crate::storage::pool::Slab;
 
 /// A map from key hashes to row numbers, with the methods of [`super::PagedIndex`]. The number of
 /// buckets is a power of two, and they are never all full.
@@ -23,7 +23,7 @@ impl CompactIndex {
             return None;
         }
         let bytes = (rows * BUCKETS).div_ceil(PAGE_ROWS).next_power_of_two() * size_of::<Bucket>();
-        let mut buckets = if bytes < PAGE_BYTES { Slab::small(bytes) } else { Slab::new(bytes) };
+        let mut buckets = Slab::new(bytes);
         buckets.words_mut().fill(0);
         Some(Self { buckets, len: 0 })
     }

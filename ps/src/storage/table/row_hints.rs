@@ -2,12 +2,14 @@
 //!
 //! With 26 tables on 64 shards, a request part has about ten keys per table. On its own, each table
 //! would stall on memory five times: for its page list, two buckets, its slab list and the rows.
-//! Batching all tables of a part overlaps those stalls.
+//! Batching all tables of a part overlaps those stalls. The rows themselves are prefetched a few
+//! tables ahead of their use, so that the work for each table overlaps with the wait for the next.
 //!
 //! Callers check each row's key, so hints affect only performance.
 
 use downpour_core::model::init::{Initializer, NormalSamples};
 use downpour_core::simd::instruction_set::InstructionSet;
+use downpour_core::simd::prefetch::Prefetcher;
 use downpour_proto::tensor::Keys;
 
 use super::{Table, hash};
@@ -15,8 +17,8 @@ use crate::storage::index::{self, BATCH, NONE};
 
 /// Maximum number of keys per table that get hints. A table with more keys forms its own batch.
 pub(super) const HINTED_KEYS_MAX: usize = 64;
-/// Maximum bytes of rows to prefetch, chosen so that they stay in the L2 cache until they are used.
-const PREFETCH_BYTES_MAX: usize = 256 << 10;
+/// The number of rows that are prefetched beyond those in use. A CPU drops or stalls on many more.
+const ROWS_AHEAD: usize = 32;
 
 /// Row hints for the tables of one request part. The default value has no hints.
 #[derive(Debug, Default)]
@@ -24,8 +26,9 @@ pub(crate) struct RowHints {
     /// The hints for all key lists of at most [`HINTED_KEYS_MAX`] keys, concatenated.
     rows: Vec<u32>,
     taken: usize,
-    /// Whether the rows of further lists did not fit into the cache.
-    is_partial: bool,
+    /// The memory of each hinted row. It is only prefetched, so it need not stay valid.
+    extents: Vec<*const [u32]>,
+    prefetched: usize,
     /// Precomputed samples for the keys that appear to be new.
     samples: NormalSamples,
 }
@@ -40,8 +43,7 @@ pub(crate) enum Access {
 }
 
 impl RowHints {
-    /// Computes hints for key lists that will be pulled or pushed in this order, and prefetches
-    /// their rows.
+    /// Computes hints for key lists that will be pulled or pushed in this order.
     pub(crate) fn compute<'a>(
         lists: impl Iterator<Item = (&'a Table, Keys<'a>)>,
         access: Access,
@@ -49,23 +51,14 @@ impl RowHints {
         if lists.size_hint().1.is_some_and(|max| max < 2) {
             return RowHints::default();
         }
-        let mut bytes = 0;
+        let mut wanted = Vec::with_capacity(BATCH);
         // A push looks up only the keys that it has admitted.
         let lists = lists.filter(|(table, _)| access == Access::Pull || !table.settings.admits);
-        let few =
-            lists.filter(|(_, keys)| keys.len() <= HINTED_KEYS_MAX).take_while(|(table, keys)| {
-                bytes += keys.len() * table.arena.row_bytes();
-                bytes <= PREFETCH_BYTES_MAX
-            });
-        let lists: Vec<_> = few.collect();
-        if lists.len() < 2 {
-            return RowHints::default();
-        }
-        let mut wanted = Vec::with_capacity(lists.iter().map(|(_, keys)| keys.len()).sum());
-        for &(table, keys) in &lists {
+        lists.filter(|(_, keys)| keys.len() <= HINTED_KEYS_MAX).for_each(|(table, keys)| {
             table.index.prefetch_root();
+            table.arena.prefetch_first_slabs();
             wanted.extend(keys.iter().map(|key| (table, key)));
-        }
+        });
         let mut rows = vec![NONE; wanted.len()];
         // Use batches of equal size, because a last batch of three keys would stall as long as a
         // full one.
@@ -76,73 +69,60 @@ impl RowHints {
                 || lookup_hints(wanted, rows),
             );
         }
-        let prefetch = |table: &Table, row| {
-            let floats =
-                if access == Access::Pull { table.settings.dim } else { table.arena.width() };
-            table.arena.prefetch_row(row, floats);
+        let extent = |(&(table, _), &row): (&(&Table, u64), &u32)| match access {
+            Access::Pull if row == NONE => std::ptr::from_ref::<[u32]>(&[]),
+            Access::Pull => table.arena.extent(row, table.settings.dim),
+            Access::Push => table.arena.extent(row, table.arena.width()),
         };
-        let is_partial = bytes > PREFETCH_BYTES_MAX && !rows.is_empty();
-        if !rows.contains(&NONE) {
-            wanted.iter().zip(&rows).for_each(|(&(table, _), &row)| prefetch(table, row));
-            return RowHints { rows, is_partial, ..RowHints::default() };
+        let prefetcher = Prefetcher::best();
+        let prefetch_key = |extent: &*const [u32]| prefetcher.line(extent.cast::<u32>());
+        let extents = wanted.iter().zip(&rows).map(extent).inspect(prefetch_key).collect();
+        let mut samples = NormalSamples::default();
+        if rows.contains(&NONE) {
+            let new = positions_of_new(&rows).into_iter().map(|at| wanted[at]);
+            samples = Initializer::presample(
+                new.map(|(table, key)| (&table.settings.initializer, key, table.settings.dim)),
+            );
         }
-        let (found, new) = found_and_new(&rows);
-        found.into_iter().for_each(|at| prefetch(wanted[at].0, rows[at]));
-        if access == Access::Push {
-            let mut rows = rows.iter();
-            for (table, keys) in lists {
-                table.arena.prefetch_new(
-                    rows.by_ref().take(keys.len()).filter(|&&row| row == NONE).count(),
-                );
-            }
-        }
-        let new = new.into_iter().map(|at| wanted[at]);
-        let samples = Initializer::presample(
-            new.map(|(table, key)| (&table.settings.initializer, key, table.settings.dim)),
-        );
-        RowHints { rows, taken: 0, is_partial, samples }
+        RowHints { rows, taken: 0, extents, prefetched: 0, samples }
     }
 
-    /// Returns true if all hints were taken, and the remaining lists need new ones.
-    pub(crate) fn have_run_out(&self) -> bool {
-        self.is_partial && self.taken >= self.rows.len()
-    }
-
-    /// Returns the hints for the next key list, if it has any.
+    /// Returns the hints for the next key list, if it has any. Its rows have been prefetched.
+    #[inline]
     pub(super) fn take(&mut self, keys: Keys<'_>) -> Option<(&mut [u32], &mut NormalSamples)> {
         let count = Some(keys.len()).filter(|&count| count <= HINTED_KEYS_MAX)?;
         self.taken += count;
+        let end = self.extents.len().min(self.taken + ROWS_AHEAD);
+        let prefetcher = Prefetcher::best();
+        for extent in &self.extents[self.prefetched..end] {
+            prefetcher.range(extent.cast::<u32>(), extent.len());
+        }
+        self.prefetched = end;
         Some((self.rows.get_mut(self.taken - count..self.taken)?, &mut self.samples))
     }
 }
 
-/// Writes a row hint (an unverified row number) for each table and key to `rows`, and prefetches
-/// the row's slab descriptor. Accepts at most [`BATCH`] keys.
+/// Writes a row hint (an unverified row number) for each table and key to `rows`. Accepts at most
+/// [`BATCH`] keys.
 #[inline(always)]
 fn lookup_hints(wanted: &[(&Table, u64)], rows: &mut [u32]) {
     index::lookup_hints_in_each(
         wanted.iter().map(|&(table, key)| (&table.index, hash(key, table.settings.salt))),
         rows,
     );
-    for ((table, _), &row) in wanted.iter().zip(&*rows) {
-        table.arena.prefetch_slab(row);
-    }
 }
 
-/// Partitions the positions into those that have a row and those that do not.
-fn found_and_new(rows: &[u32]) -> (Vec<usize>, Vec<usize>) {
-    let mut found = vec![0; rows.len()];
+/// Returns the positions that have no row.
+fn positions_of_new(rows: &[u32]) -> Vec<usize> {
     let mut new = vec![0; rows.len()];
     let mut count = 0;
     for (at, &row) in rows.iter().enumerate() {
-        // Store into both lists and count in one, because the CPU cannot predict which keys are
-        // new.
-        (found[count], new[at - count]) = (at, at);
-        count += usize::from(row != NONE);
+        // Always store and count conditionally, because the CPU cannot predict which keys are new.
+        new[count] = at;
+        count += usize::from(row == NONE);
     }
-    found.truncate(count);
-    new.truncate(rows.len() - count);
-    (found, new)
+    new.truncate(count);
+    new
 }
 
 #[cfg(test)]
@@ -178,18 +158,6 @@ mod tests {
                 assert_eq!(together, (keys.len() <= HINTED_KEYS_MAX).then_some(&mut alone[..]));
             }
         }
-    }
-
-    #[test]
-    fn hints_are_limited_to_what_fits_in_the_cache() {
-        let table = table(10);
-        let raw = raw_keys(0..50);
-        let keys = Keys::trusted(&raw);
-        let mut hints = RowHints::compute(std::iter::repeat_n((&table, keys), 1_000), Access::Pull);
-        assert!(!hints.have_run_out());
-        let hinted = (0..1_000).filter(|_| hints.take(keys).is_some()).count();
-        assert!(hints.have_run_out());
-        assert_eq!(hinted, PREFETCH_BYTES_MAX / (50 * table.arena.row_bytes()));
     }
 
     proptest! {
