@@ -44,6 +44,13 @@ pub struct RunMarks {
     pub asynchronous_rows: BTreeMap<u64, u64>,
 }
 
+impl RunMarks {
+    /// Iterates over the tasks that have a mark. One with both kinds appears twice.
+    pub fn tasks(&self) -> impl Iterator<Item = u64> {
+        self.rows.keys().chain(self.asynchronous_rows.keys()).copied()
+    }
+}
+
 /// The marks of a shard's latest runs, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks(pub Vec<RunMarks>);

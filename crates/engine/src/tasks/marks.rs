@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use downpour_client::{Error as ClientError, Session};
-use downpour_core::protocol::marks::{Marks, TaskStep};
+use downpour_core::protocol::marks::{Marks, RunMarks, TaskStep};
 use downpour_core::protocol::task_queue::{Plan, task_number};
 use downpour_proto::v1;
 use tokio::time::sleep;
@@ -102,8 +102,7 @@ pub(super) async fn with_begun_tasks(
     let marks = read(session, known.run, session.state().view.version).await?;
     let first_task = task_number(existing.tasks, known.epoch, 0);
     let runs = marks.iter().filter_map(|marks| marks.of_run(known.run));
-    let mut tasks = runs.flat_map(|marks| marks.rows.keys().chain(marks.asynchronous_rows.keys()));
-    let has_begun = tasks.any(|&task| task >= first_task);
+    let has_begun = runs.flat_map(RunMarks::tasks).any(|task| task >= first_task);
     Ok(if has_begun { Plan { epochs: plan.epochs, ..existing } } else { plan })
 }
 

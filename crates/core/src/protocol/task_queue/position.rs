@@ -94,8 +94,7 @@ impl TaskQueue {
             queue.returned.iter().map(|&position| (number(position), queue.offset(position)));
         // The shards of a checkpoint without a barrier may be ahead of its queue.
         let marked = shards.iter().filter_map(|marks| marks.of_run(self.run));
-        let marked =
-            marked.flat_map(|marks| marks.rows.keys().copied().chain(marks.floor.checked_sub(1)));
+        let marked = marked.flat_map(|marks| marks.tasks().chain(marks.floor.checked_sub(1)));
         let unleased = marked.filter(|&task| task >= number(0) + u64::from(queue.next));
         let own = returned.chain(unleased.map(|task| (task, 0)));
         let own = own.filter(|&(task, _)| task >= self.floor);
@@ -105,7 +104,10 @@ impl TaskQueue {
         });
         let mut tasks = own.map(|(task, offset)| (self.run, task, offset)).chain(streamed);
         tasks.any(|(run, task, offset)| {
-            let applied = |marks: &Marks| marks.applied_rows(run, task).unwrap_or(0).max(offset);
+            let applied = |marks: &Marks| {
+                [marks.applied_rows(run, task), marks.asynchronous_rows(run, task)]
+                    .map(|rows| rows.unwrap_or(0).max(offset))
+            };
             shards.windows(2).any(|pair| applied(&pair[0]) != applied(&pair[1]))
         })
     }

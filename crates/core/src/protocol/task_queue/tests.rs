@@ -677,4 +677,11 @@ fn only_marks_of_unfinished_tasks_must_agree() {
     assert!(!is_uneven(0, 8));
     assert!(!is_uneven(1, 4), "the task is done");
     assert!(is_uneven(3, 4), "the shards were saved after the queue");
+
+    for task in [0, 3] {
+        let mut ahead = Marks::default();
+        ahead.record_asynchronous(&TaskStep { run: queue.run(), task, rows: 8, floor: 0 });
+        assert!(!queue.is_applied_unevenly(&[ahead.clone(), ahead.clone()]));
+        assert!(queue.is_applied_unevenly(&[ahead, Marks::default()]), "a part of a hybrid step");
+    }
 }

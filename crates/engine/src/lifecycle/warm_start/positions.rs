@@ -45,6 +45,7 @@ impl Positions {
 
     fn read_marks(&mut self, source: &SavedModel, shards: u32) -> Result<()> {
         let saved = source.marks()?;
+        let mut repeats_rows = false;
         let streams = self.streams.iter_mut();
         let tasks = streams.flat_map(|position| position.tasks.iter_mut().zip(&position.offsets));
         for (task, &offset) in tasks {
@@ -53,6 +54,7 @@ impl Positions {
             for (shard, marks) in (0..).zip(&saved) {
                 let rows = marks.applied_rows(origin.run, origin.task).unwrap_or(0).max(offset);
                 shards_by_rows.entry(rows).or_default().push(ShardId(shard));
+                repeats_rows |= marks.asynchronous_rows(origin.run, origin.task) > Some(rows);
             }
             if saved.len() != shards as usize {
                 // Each new shard has keys from several old ones, but only one mark.
@@ -75,6 +77,13 @@ impl Positions {
                 let step = TaskStep { run: origin.run, task: origin.task, rows, floor: 0 };
                 self.marks.push((step, marked));
             }
+        }
+        if repeats_rows {
+            tracing::warn!(
+                "{} was saved during a round in hybrid mode, so its tables get the batches of that \
+                 round a second time; to avoid that, warm-start from a checkpoint with a barrier",
+                source.name()
+            );
         }
         Ok(())
     }
