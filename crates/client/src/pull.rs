@@ -111,7 +111,7 @@ impl Puller {
         let mut optimizer_state = options.state.as_deref_mut();
         let job = self.watched.current();
         if let Some(cache) = &mut dense {
-            cache.follow_reshard(&job.view, self.servers.message_bytes());
+            cache.follow_reshard(&job, self.servers.message_bytes());
         }
         for tensor in dense.iter_mut().flat_map(|cache| &mut cache.tensors) {
             let id = tensor.layout.variable;

@@ -341,7 +341,7 @@ impl ServerState {
             return;
         }
         // The shards of a resharded job never start empty.
-        if dropped.is_some() || !view.requests.resharded_by.is_empty() {
+        if dropped.is_some() || view.is_resharded() {
             // The primary gets no acknowledgments from this server and will remove the replica.
             warn!(job = %key.job, shard = %key.shard, ?dropped, route = %route.epoch,
                 "route lists a dropped replica as in sync; not recreating it");

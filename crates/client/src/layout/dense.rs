@@ -13,7 +13,7 @@ use downpour_proto::tensor::get_values;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
-use crate::Error;
+use crate::{Error, JobState};
 
 /// The assignment of a dense variable's blocks to shards.
 #[derive(Debug)]
@@ -117,8 +117,8 @@ impl Layouts {
 #[derive(Clone, Debug)]
 pub struct DenseCache {
     pub(crate) tensors: Vec<CachedTensor>,
-    /// The last reshard that the pieces are known to follow.
-    resharded_by: String,
+    /// A state with the shards that the pieces are for. `None` stands for the job's first ones.
+    state: Option<Arc<JobState>>,
 }
 
 #[derive(Clone, Debug)]
@@ -158,15 +158,17 @@ impl DenseCache {
             pieces: layout.pieces(message_bytes),
             layout,
         });
-        DenseCache { tensors: tensors.collect(), resharded_by: String::new() }
+        DenseCache { tensors: tensors.collect(), state: None }
     }
 
-    /// Makes the next pull read all blocks from the shards of `view`, if those are new.
-    pub(crate) fn follow_reshard(&mut self, view: &JobView, message_bytes: usize) {
-        if self.resharded_by == view.requests.resharded_by {
+    /// Makes the next pull read all blocks from the shards of `state`, if those are new.
+    pub(crate) fn follow_reshard(&mut self, state: &Arc<JobState>, message_bytes: usize) {
+        let view = &state.view;
+        let is_known = |known: &Arc<JobState>| known.view.has_same_shards(view);
+        if !view.is_resharded() || self.state.as_ref().is_some_and(is_known) {
             return;
         }
-        self.resharded_by.clone_from(&view.requests.resharded_by);
+        self.state = Some(Arc::clone(state));
         for tensor in &mut self.tensors {
             let variable = view.variable(tensor.layout.variable);
             if let Some(layout) = variable.and_then(|one| DenseLayout::new(one, view.spec.shards)) {

@@ -8,6 +8,8 @@ use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
+use crate::JobState;
+
 /// The shard positions at which a pull read its values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PullPosition {
@@ -31,23 +33,28 @@ pub struct PushSequences(Arc<Mutex<Sequences>>);
 #[derive(Debug, Default)]
 struct Sequences {
     by_shard: BTreeMap<ShardId, u64>,
-    /// Identifies the shards that got the push.
-    resharded_by: String,
+    /// A state with the shards that got the push, once any has.
+    state: Option<Arc<JobState>>,
 }
 
 impl PushSequences {
-    pub(crate) fn record(&self, resharded_by: &str, parts: impl Iterator<Item = (ShardId, u64)>) {
+    pub(crate) fn record(
+        &self,
+        state: &Arc<JobState>,
+        parts: impl Iterator<Item = (ShardId, u64)>,
+    ) {
         let mut sequences = self.0.lock();
         sequences.by_shard.extend(parts);
-        resharded_by.clone_into(&mut sequences.resharded_by);
+        sequences.state = Some(Arc::clone(state));
     }
 
     /// Returns the number on each shard of `view`, or `None` where there is none so far. It is 0
     /// for a push that the shards have inherited in a reshard.
     #[must_use]
     pub fn of_shards(&self, view: &JobView) -> Vec<Option<u64>> {
-        let Sequences { by_shard, resharded_by } = &*self.0.lock();
-        if !by_shard.is_empty() && *resharded_by != view.requests.resharded_by {
+        let Sequences { by_shard, state } = &*self.0.lock();
+        let is_inherited = state.as_ref().is_some_and(|state| !state.view.has_same_shards(view));
+        if is_inherited && !by_shard.is_empty() {
             return vec![Some(0); view.spec.shards as usize];
         }
         (0..view.spec.shards).map(|shard| by_shard.get(&ShardId(shard)).copied()).collect()

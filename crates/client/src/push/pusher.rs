@@ -80,8 +80,8 @@ struct OpenStream {
 
 pub(crate) struct Pusher {
     outbox: Outbox,
-    /// Identifies the shards that the outbox has queues for.
-    resharded_by: String,
+    /// A state with the shards that the outbox has queues for.
+    outbox_state: Arc<JobState>,
     watched: JobWatch,
     changes: watch::Receiver<Arc<JobState>>,
     /// Set by whichever task first finds that the session has ended.
@@ -117,7 +117,7 @@ impl Pusher {
         let lanes = servers.lanes();
         let pusher = Pusher {
             outbox: Outbox::new(state.view.job, session, message_bytes, lanes, routes(&state)),
-            resharded_by: state.view.requests.resharded_by.clone(),
+            outbox_state: state,
             changes: watched.subscribe(),
             watched,
             ended,
@@ -205,7 +205,7 @@ impl Pusher {
                 self.check_shards(&state);
                 if let Some(sequences) = push.sequences.filter(|_| self.outbox.failed().is_none()) {
                     let next = |part: &OutPart| (part.shard, self.outbox.next_sequence(part.shard));
-                    sequences.record(&self.resharded_by, parts.iter().map(next));
+                    sequences.record(&self.outbox_state, parts.iter().map(next));
                 }
                 self.outbox.use_lanes(lanes);
                 let id = self.outbox.push_read(
@@ -224,10 +224,10 @@ impl Pusher {
 
     /// Fails the outbox unless it has the shards of `state`, which may be newer than its own.
     fn check_shards(&mut self, state: &JobState) {
-        if state.view.requests.resharded_by != self.resharded_by {
+        if !state.view.has_same_shards(&self.outbox_state.view) {
             self.reroute();
         }
-        if state.view.requests.resharded_by != self.resharded_by {
+        if !state.view.has_same_shards(&self.outbox_state.view) {
             self.outbox.fail(Error::resharded("push"));
         }
     }
@@ -271,8 +271,8 @@ impl Pusher {
 
     fn reroute(&mut self) {
         let state = self.changes.borrow_and_update().clone();
-        if state.view.requests.resharded_by != self.resharded_by {
-            self.resharded_by.clone_from(&state.view.requests.resharded_by);
+        if !state.view.has_same_shards(&self.outbox_state.view) {
+            self.outbox_state = Arc::clone(&state);
             self.outbox.replace_shards(routes(&state));
             std::mem::take(&mut self.streams).into_values().for_each(|open| open.task.abort());
         }

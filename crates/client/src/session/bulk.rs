@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use downpour_core::cluster::view::JobView;
 use downpour_core::id::{ServerRef, ShardId, VariableId};
 use downpour_core::model::spec::{Variable, VariableSpec};
 use downpour_core::model::tensor_bytes::floats;
@@ -85,7 +84,7 @@ impl Session {
         run: u64,
         view_version: u64,
     ) -> Result<Vec<Marks>, Error> {
-        let servers = Primaries::of_view(&state.view);
+        let servers = Primaries::of_state(&state);
         let read = |shard| {
             let send = move |mut primary: Primary| {
                 let request = v1::ReadMarksRequest {
@@ -129,7 +128,7 @@ impl Session {
         let unknown = || Error::unknown_variable(&state.view.spec.name, table);
         let spec = &state.view.variable(table).ok_or_else(unknown)?.spec;
         let row_bytes = spec.row_layout().ok_or_else(unknown)?.row_bytes();
-        let mut scan = self.scan_in(&state.view, table);
+        let mut scan = self.scan_in(&state, table);
         let mut other_rows = 0;
         let mut needed_bytes = BTreeMap::<ServerRef, u64>::new();
         let mut free_bytes = BTreeMap::new();
@@ -189,7 +188,7 @@ impl Session {
         table: &Variable,
         keys: &[u64],
     ) -> Result<Vec<u64>, Error> {
-        let mut scan = self.scan_in(&state.view, table.id);
+        let mut scan = self.scan_in(&state, table.id);
         let mut missing = Vec::new();
         for (shard, keys) in by_shard(&table.spec, keys, scan.shards) {
             if !keys.is_empty() {
@@ -202,19 +201,19 @@ impl Session {
     /// Starts to list the rows of a table, or the blocks of a dense variable.
     #[must_use]
     pub fn scan(&self, variable: VariableId) -> Scan {
-        self.scan_in(&self.state().view, variable)
+        self.scan_in(&self.state(), variable)
     }
 
-    fn scan_in(&self, view: &JobView, variable: VariableId) -> Scan {
+    fn scan_in(&self, state: &Arc<JobState>, variable: VariableId) -> Scan {
         Scan {
             session: self.clone(),
             variable,
-            shards: view.spec.shards,
+            shards: state.view.spec.shards,
             shard: 0,
             cursor: 0,
             count: None,
             keys: Bytes::new(),
-            servers: Primaries::of_view(view),
+            servers: Primaries::of_state(state),
         }
     }
 
@@ -251,7 +250,7 @@ impl Session {
         let shards = state.view.spec.shards;
         let budget =
             table.spec.row_layout().and_then(|layout| storage.shard_rows_max(layout, shards));
-        let mut scan = Scan { count: Some(storage.into()), ..self.scan_in(&state.view, table.id) };
+        let mut scan = Scan { count: Some(storage.into()), ..self.scan_in(&state, table.id) };
         let mut total = RowCount::default();
         let mut expired = 0;
         while scan.shard < shards {

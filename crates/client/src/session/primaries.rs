@@ -1,9 +1,9 @@
 //! Single requests to the primary of a shard, outside of training.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_core::cluster::view::JobView;
 use downpour_core::id::{PrimaryEpoch, ServerRef, ShardId};
 use downpour_proto::access::Role;
 use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
@@ -32,14 +32,14 @@ pub(super) struct Primary {
 #[derive(Default)]
 pub(super) struct Primaries {
     clients: Mutex<HashMap<ServerRef, ShardClient<Channel>>>,
-    /// Identifies the shards that the requests are meant for, if they depend on the keys.
-    resharded_by: Option<String>,
+    /// A state with the shards that the requests are meant for, if they depend on the keys.
+    meant: Option<Arc<JobState>>,
 }
 
 impl Primaries {
-    /// Returns connections to the shards of `view`. Their requests fail after a reshard.
-    pub(super) fn of_view(view: &JobView) -> Self {
-        Primaries { resharded_by: Some(view.requests.resharded_by.clone()), ..Self::default() }
+    /// Returns connections to the shards of `state`. Their requests fail after a reshard.
+    pub(super) fn of_state(state: &Arc<JobState>) -> Self {
+        Primaries { meant: Some(Arc::clone(state)), ..Self::default() }
     }
 
     /// Repeats an idempotent request until the shard's primary answers or refuses it, the session
@@ -58,8 +58,7 @@ impl Primaries {
                 return Err(ended);
             }
             let state = session.state();
-            let resharded_by = &state.view.requests.resharded_by;
-            if self.resharded_by.as_ref().is_some_and(|meant| meant != resharded_by) {
+            if self.meant.as_ref().is_some_and(|meant| !meant.view.has_same_shards(&state.view)) {
                 return Err(Error::resharded(what));
             }
             let problem = match self.connect(&state, shard) {

@@ -29,6 +29,12 @@ pub struct JobView {
 }
 
 impl JobView {
+    /// Returns true if a reshard has replaced the shards that the job began with.
+    #[must_use]
+    pub fn is_resharded(&self) -> bool {
+        !self.requests.resharded_by.is_empty()
+    }
+
     /// Returns false if the job was resharded between the two views.
     #[must_use]
     pub fn has_same_shards(&self, other: &Self) -> bool {

@@ -32,7 +32,7 @@ impl<'a> Situation<'a> {
         let is_later = |ended: Option<v1::EndedCheckpoint>| {
             ended.is_some_and(|ended| ended.checkpoint > requests.resharded_by)
         };
-        if requests.resharded_by.is_empty() || is_later(known.complete) {
+        if !job.view.is_resharded() || is_later(known.complete) {
             Location::Current
         } else if requests.checkpoint.as_ref().is_some_and(|open| open.uri == uri) {
             Location::Saving
