@@ -10,8 +10,8 @@ use std::thread;
 use crate::steps::Tier;
 use crate::{Result, process};
 
-/// The first seed runs twice, to show that a run can be repeated.
-const DEFAULT_SEEDS: [u64; 5] = [1, 1, 2, 3, 4];
+/// The first seed runs twice, to show that a run can be repeated. The last one reshards a job.
+const DEFAULT_SEEDS: [u64; 5] = [1, 1, 2, 3, 6];
 const FULL_SEEDS: &str = "1..21";
 /// For each planted bug, a seed that is known to find it. A missing or outdated entry only costs
 /// time: the step then searches [`SEARCH_SEEDS`] and prints the seed to enter here.
