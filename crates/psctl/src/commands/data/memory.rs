@@ -24,7 +24,8 @@ const FLOAT_BYTES: u64 = 4;
 const HEADER_BYTES: u64 = 16;
 const PAGE_BYTES: u64 = 4 << 10;
 /// The sizes of the slabs that hold a shard's rows, and how many of each it allocates in turn.
-const SLABS: [(u64, u64); 3] = [(PAGE_BYTES, 32), (32 << 10, 16), (256 << 10, u64::MAX)];
+const SLABS: [(u64, u64); 4] =
+    [(PAGE_BYTES / 2, 12), (PAGE_BYTES, 26), (32 << 10, 16), (256 << 10, u64::MAX)];
 const SLAB_ROWS_MIN: u64 = 8;
 /// The unit in which a server takes memory from the operating system.
 const CHUNK_BYTES: u64 = 2 << 20;
@@ -257,9 +258,14 @@ fn index_bytes(rows: u64) -> u64 {
 fn shard_bytes(rows: u64, floats: u64) -> u64 {
     let row_bytes = HEADER_BYTES + floats * FLOAT_BYTES;
     let mut bytes = index_bytes(rows);
-    // Below a page, the only slab grows by a quarter at a time.
+    let slab_bytes = |size: u64| {
+        let least = size.max(SLAB_ROWS_MIN * row_bytes);
+        let size = SLABS.into_iter().map(|(size, _)| size).find(|size| *size >= least);
+        size.unwrap_or_else(|| least.next_multiple_of(CHUNK_BYTES))
+    };
+    // Below a page and the first regular slab, the only slab grows by a quarter at a time.
     let mut capacity = 0;
-    while capacity * row_bytes < PAGE_BYTES {
+    while capacity * row_bytes < slab_bytes(0).min(PAGE_BYTES) {
         if capacity >= rows {
             return bytes + capacity * row_bytes;
         }
@@ -267,9 +273,7 @@ fn shard_bytes(rows: u64, floats: u64) -> u64 {
     }
     let mut left = rows;
     for (size, slabs_max) in SLABS {
-        let least = size.max(SLAB_ROWS_MIN * row_bytes);
-        let size = SLABS.into_iter().map(|(size, _)| size).find(|size| *size >= least);
-        let size = size.unwrap_or_else(|| least.next_multiple_of(CHUNK_BYTES));
+        let size = slab_bytes(size);
         let slabs = left.div_ceil(size / row_bytes).min(slabs_max);
         bytes += slabs * size;
         left = left.saturating_sub(slabs * (size / row_bytes));
@@ -324,7 +328,7 @@ mod tests {
     #[test]
     fn few_rows_take_no_page_and_many_23_extra_bytes() {
         assert_eq!([0, 1, 5].map(|rows| shard_bytes(rows, 32)), [0, 144, 6 * 144]);
-        assert_eq!([29, 33].map(|rows| shard_bytes(rows, 32) - 2 * PAGE_BYTES), [0, 256]);
+        assert_eq!([29, 33].map(|rows| shard_bytes(rows, 32) - 3 * PAGE_BYTES / 2), [0, 256]);
         assert_eq!(shard_bytes(10_000_000, 32) / 1_000_000, 1508);
         assert_eq!(shard_bytes(1, 65_536), 4 * 1024 * 1024);
     }
