@@ -48,12 +48,18 @@ impl State {
         let Some(job) = self.cluster.job(id) else { return };
         let is_reshard = job.view.requests.reshard.is_some();
         let earlier_failure = job.checkpoints.failed.clone();
+        let name = job.view.spec.name.clone();
         let problem = "another checkpoint was requested before all workers had reached the \
                        barrier; try again";
         self.abort_checkpoint(id, problem, None);
         // A reshard that has neither failed nor completed is due again.
         if is_reshard {
             self.job_mut(id).checkpoints.failed = earlier_failure;
+            let text = format!(
+                "reshard of job {name} gave way to a checkpoint; it begins again if `psctl job \
+                 reshard` is still running"
+            );
+            self.record_event("placement", text);
         }
     }
 

@@ -78,3 +78,17 @@ fn failed_reshard_leaves_the_job_as_it_was() {
         assert_eq!(machine.pending_deletions(), ["a"]);
     }
 }
+
+#[test]
+fn reshard_that_gives_way_has_not_failed() {
+    let (mut machine, _) = Machine::with_job(3, 2);
+    machine.open(JOB);
+    machine.apply_ok(start("a", 4));
+    machine.apply_ok(start_in("file:///x", "b"));
+    assert_eq!(view_of(&machine).requests.reshard, None);
+    machine.apply_ok(saved("b", 1, 9));
+    machine.apply_ok(ended("b", ""));
+    assert!(!view_of(&machine).is_resharded());
+    assert!(machine.state.cluster().job(JOB).unwrap().checkpoints.failed.is_none());
+    machine.apply_ok(start("c", 4));
+}

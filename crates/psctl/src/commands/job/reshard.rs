@@ -25,8 +25,8 @@ then go on by themselves, and so do following model servers. The job keeps its n
 Each server needs room for its new replicas beside its old ones. If anything fails, the job keeps \
 its old shards, and training goes on.
 
-The coordinators finish the change even if this command is stopped. Run it again to wait, or run \
-`psctl checkpoint cancel JOB` to abort.
+Once all workers wait, the coordinators finish the change even if this command is stopped. Run it \
+again to wait, or run `psctl checkpoint cancel JOB` to abort.
 
 Exit status: 0 success or no change, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
