@@ -7,6 +7,7 @@ mod events;
 mod logistic;
 mod loops;
 mod overlap;
+mod reshard;
 mod resume;
 mod size;
 mod support;
