@@ -24,6 +24,7 @@ const IN_CHECKPOINTS: &[&str] = &[
     "RmsProp",
     "Ftrl",
     "Average",
+    "Merge",
     "Count",
     "Latest",
     "ClosedSessions",

@@ -25,8 +25,8 @@ use downpour_core::id::{
 };
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{
-    Adagrad, Adam, AdamW, Average, Count, Ftrl, Latest, Momentum, OptimizerSpec, RmsProp,
-    RowwiseAdagrad, Rule, Schedule, Sgd,
+    Adagrad, Adam, AdamW, Average, Count, Ftrl, Latest, Merge, MergeRule, Momentum, OptimizerSpec,
+    RmsProp, RowwiseAdagrad, Rule, Schedule, Sgd,
 };
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{
@@ -176,6 +176,14 @@ impl From<&Rule> for v1::optimizer::Kind {
                 Self::Ftrl(v1::Ftrl { learning_rate, beta, l1, l2 })
             }
             Rule::Average(Average { momentum }) => Self::Average(v1::Average { momentum }),
+            Rule::Merge(Merge { rule, parts, is_integer }) => {
+                let merge = v1::Merge { parts, is_integer };
+                match rule {
+                    MergeRule::Last => Self::Last(merge),
+                    MergeRule::Sum => Self::Sum(merge),
+                    MergeRule::Max => Self::Max(merge),
+                }
+            }
             Rule::Count(_) => Self::Count(v1::Count {}),
             Rule::Latest(_) => Self::Latest(v1::Latest {}),
         }
@@ -185,6 +193,9 @@ impl From<&Rule> for v1::optimizer::Kind {
 impl From<v1::optimizer::Kind> for Rule {
     fn from(kind: v1::optimizer::Kind) -> Self {
         use v1::optimizer::Kind;
+        let merged = |rule: MergeRule, merge: v1::Merge| {
+            Self::Merge(Merge { rule, parts: merge.parts, is_integer: merge.is_integer })
+        };
         match kind {
             Kind::Sgd(v1::Sgd { learning_rate }) => Self::Sgd(Sgd { learning_rate }),
             Kind::Momentum(v1::Momentum { learning_rate, momentum, nesterov }) => {
@@ -209,6 +220,9 @@ impl From<v1::optimizer::Kind> for Rule {
                 Self::Ftrl(Ftrl { learning_rate, beta, l1, l2 })
             }
             Kind::Average(v1::Average { momentum }) => Self::Average(Average { momentum }),
+            Kind::Last(merge) => merged(MergeRule::Last, merge),
+            Kind::Sum(merge) => merged(MergeRule::Sum, merge),
+            Kind::Max(merge) => merged(MergeRule::Max, merge),
             Kind::Count(_) => Self::Count(Count),
             Kind::Latest(_) => Self::Latest(Latest),
         }

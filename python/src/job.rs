@@ -348,6 +348,11 @@ impl Job {
         self.with_job(py, move |job| job.variables().assign_dense(&name, &values))
     }
 
+    fn merge_dense(&self, py: Python<'_>, name: String, change: FloatsIn<'_>) -> PyResult<()> {
+        let change = to_vec(&change);
+        self.with_job(py, move |job| job.variables().merge_dense(&name, &change))
+    }
+
     fn table_dim(&self, py: Python<'_>, table: &str) -> PyResult<u32> {
         raise(py, self.0.get(py)?.job.existing_table(table).map(|table| table.dim()))
     }

@@ -7,8 +7,8 @@ use downpour_core::model::optimizer::OptimizerOptions;
 use downpour_core::model::spec::InvalidSpec;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_engine::{
-    Adagrad, Adam, AdamW, Average, Ftrl, Init, Momentum, OptimizerSpec, Result, RmsProp,
-    RowwiseAdagrad, Sgd, Storage, Table,
+    Adagrad, Adam, AdamW, Average, Ftrl, Init, Merge, MergeRule, Momentum, OptimizerSpec, Result,
+    RmsProp, RowwiseAdagrad, Sgd, Storage, Table,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -67,6 +67,8 @@ impl Optimizer {
         let beta2 = double("beta2");
         let momentum = get("momentum");
         let initial = get("initial_accumulator_value");
+        let parts = double("parts") as u32;
+        let is_integer = double("is_integer") != 0.0;
         let mut spec: OptimizerSpec = match self.0.as_str() {
             "SGD" if momentum == 0.0 => Sgd::lr(lr).decay(decay).into(),
             "SGD" => {
@@ -87,6 +89,9 @@ impl Optimizer {
             "AdamW" => AdamW::lr(lr).betas(beta1, beta2).epsilon(eps).decay(decay).into(),
             "Ftrl" => Ftrl::lr(lr).beta(get("beta")).l1(get("l1")).l2(get("l2")).into(),
             "Average" => Average { momentum }.into(),
+            "last" => Merge { rule: MergeRule::Last, parts, is_integer }.into(),
+            "sum" => Merge { rule: MergeRule::Sum, parts, is_integer }.into(),
+            "max" => Merge { rule: MergeRule::Max, parts, is_integer }.into(),
             other => return Err(usage(format!("the servers have no optimizer {other:?}"))),
         };
         spec.clip_row_norm = self.1.get("clip_row_norm").map(|&norm| norm as f32);

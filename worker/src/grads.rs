@@ -18,7 +18,7 @@ pub struct Grads {
 struct StepGradients {
     tables: Vec<TableGradient>,
     dense: Vec<(String, VariableId, Tensor)>,
-    /// The values that running statistics observed. They are pushed unscaled.
+    /// The changes of running statistics and other buffers. They are pushed unscaled.
     observed: Vec<(VariableId, Vec<f32>)>,
     loss: f64,
 }

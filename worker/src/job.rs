@@ -2,13 +2,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_engine::{Average, VariableId};
+use downpour_engine::{Average, Merge, MergeRule, VariableId};
 use downpour_mlflow_tracking::Tracker;
 use parking_lot::Mutex;
 use tch::nn::VarStore;
 
 use crate::signals::STOP;
-use crate::tensor::dense::{DenseVariable, Statistic, floats};
+use crate::tensor::dense::{Buffer, DenseVariable, floats};
 use crate::tensor::rows::{Gather, Leaf};
 use crate::{
     Error, Features, JobOptions, ModelSpec, OptimizerSpec, Report, Result, RolledBack, Schema,
@@ -257,7 +257,7 @@ impl Job {
     ///
     /// The running statistics of batch normalization (`running_mean` and `running_var`) are shared
     /// too, with momentum 0.1; see [`Job::dense_with_momentum`]. Other tensors that are not
-    /// trainable stay local.
+    /// trainable stay local, unless they are passed to [`Job::buffer`].
     ///
     /// New values are pulled with each step and written to the tensors only in
     /// [`Steps::next`](crate::Steps::next).
@@ -301,6 +301,33 @@ impl Job {
         define(statistics, Average { momentum }.into())
     }
 
+    /// Binds a `Kind::Float` tensor that steps change without a gradient, such as a count, to the
+    /// dense variable `name`. The first worker's values initialize it.
+    ///
+    /// Change the tensor in place, between [`Steps::next`](crate::Steps::next) and
+    /// [`Step::backward`]. The step pushes the elements that it has changed, and the servers merge
+    /// them by `rule`. The changes of a step that is not pushed are dropped.
+    ///
+    /// # Errors
+    /// Fails if the tensor is trainable or of another kind, or if the variable already exists with
+    /// another shape or rule.
+    pub fn buffer(&self, name: &str, tensor: &tch::Tensor, rule: MergeRule) -> Result<()> {
+        let tensors = buffer_named(name, tensor)?;
+        let initial = floats(tensor)?;
+        let values = self.inner.dense(&shapes(&tensors), &[&initial[..]], Merge::from(rule))?;
+        self.bind(tensors, values)
+    }
+
+    /// Like [`Job::buffer`], but binds to an existing variable. Intended for evaluation.
+    ///
+    /// # Errors
+    /// Fails if the variable does not exist or has a different shape.
+    pub fn existing_buffer(&self, name: &str, tensor: &tch::Tensor) -> Result<()> {
+        let tensors = buffer_named(name, tensor)?;
+        let values = self.inner.existing_dense(&shapes(&tensors))?;
+        self.bind(tensors, values)
+    }
+
     /// Like [`Job::dense`], but binds to existing variables regardless of their optimizer. Intended
     /// for evaluation.
     ///
@@ -319,9 +346,8 @@ impl Job {
     ) -> Result<()> {
         let mut bindings = self.bindings.lock();
         for ((name, tensor), (id, values)) in tensors.into_iter().zip(values) {
-            let average = self.inner.variables().average(id);
-            let statistic = average.map(|average| Statistic { average, before: Arc::default() });
-            let variable = DenseVariable { name, id, tensor, statistic };
+            let buffer = Buffer::with_rule(self.inner.variables().rule(&name)?);
+            let variable = DenseVariable { name, id, tensor, buffer };
             variable.write(&values)?;
             bindings.dense.retain(|other| other.id != id);
             bindings.dense.push(variable);
@@ -394,6 +420,15 @@ fn shared(prefix: &str, vars: &VarStore) -> Result<Vec<(String, tch::Tensor)>> {
             pair[0].0
         ))),
     }
+}
+
+fn buffer_named(name: &str, tensor: &tch::Tensor) -> Result<Vec<(String, tch::Tensor)>> {
+    if tensor.requires_grad() || tensor.f_kind()? != tch::Kind::Float {
+        return Err(Error::usage(format!(
+            "buffer {name:?} must be a tensor of Kind::Float that does not require a gradient"
+        )));
+    }
+    Ok(vec![(name.to_owned(), tensor.shallow_clone())])
 }
 
 fn shapes(tensors: &[(String, tch::Tensor)]) -> Vec<(String, Vec<u64>)> {

@@ -197,10 +197,11 @@ impl Job {
     /// of each variable, in order. Later values arrive in [`Step::weights`](crate::Step::weights).
     ///
     /// For running statistics, pass [`Average`](crate::Average) as the optimizer, and push the
-    /// result of [`Average::observed`](crate::Average::observed) in place of a gradient.
+    /// result of [`Average::observed`](crate::Average::observed) in place of a gradient. For other
+    /// buffers, use [`Merge`](crate::Merge) and [`Merge::change`](crate::Merge::change).
     ///
     /// # Errors
-    /// Fails if a definition is invalid or the existing variable has another shape.
+    /// Fails if a definition is invalid, or the existing variable has another shape or merge rule.
     pub fn dense(
         &self,
         shapes: &[(String, Vec<u64>)],

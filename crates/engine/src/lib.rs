@@ -83,7 +83,9 @@ pub use connection::{Cluster, Connection};
 pub use downpour_client::{RolledBack, Transport};
 pub use downpour_core::id::VariableId;
 pub use downpour_core::model::init::Init;
-pub use downpour_core::model::optimizer::{Average, Length, LrDecay, OptimizerSpec, Schedule};
+pub use downpour_core::model::optimizer::{
+    Average, Length, LrDecay, Merge, MergeRule, OptimizerSpec, Rule, Schedule,
+};
 pub use downpour_core::model::row_format::RowFormat;
 pub use downpour_core::model::storage::{Age, Eviction, Storage};
 pub use downpour_data::stream::{Start, StreamOptions};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use downpour_client::{JobState, PullOptions};
 use downpour_core::id::VariableId;
-use downpour_core::model::optimizer::OptimizerSpec;
+use downpour_core::model::optimizer::{OptimizerSpec, Rule};
 use downpour_core::model::spec::{BLOCK_FLOATS_DEFAULT, DenseSpec, Shape, Variable, VariableSpec};
 use parking_lot::Mutex;
 
@@ -125,6 +125,7 @@ impl Variables {
             .collect();
         let values = self.connection.cluster().block_on_interruptible(async {
             let defined = self.connection.session().define_with_values(&specs, initial).await?;
+            defined.iter().try_for_each(|one| check_merge_rule(&one.variable.spec, &optimizer))?;
             let ids: Vec<VariableId> = defined.iter().map(|one| one.variable.id).collect();
             self.pull_dense(&ids).await
         })?;
@@ -190,13 +191,12 @@ impl Variables {
         }
     }
 
-    /// Returns the rule of a dense variable that is a running statistic, and otherwise `None`.
-    #[must_use]
-    pub fn average(&self, variable: VariableId) -> Option<crate::Average> {
-        match self.connection.session().state().view.variable(variable)?.spec.optimizer.rule {
-            downpour_core::model::optimizer::Rule::Average(average) => Some(average),
-            _ => None,
-        }
+    /// Returns the rule that the servers will apply to this process's pushes for a variable.
+    ///
+    /// # Errors
+    /// Fails if the job has no variable of this name.
+    pub fn rule(&self, name: &str) -> Result<Rule> {
+        Ok(self.optimizers.optimizer(name)?.rule)
     }
 
     /// Pulls the values of the dense variables `ids`, in that order.
@@ -268,6 +268,19 @@ pub fn variable_name(prefix: &str, tensor: &str) -> Result<String> {
     downpour_core::model::spec::check_name("name", &name)
         .map_err(|invalid| Error::usage(format!("dense variable {name:?}: {invalid}")))?;
     Ok(name)
+}
+
+/// Fails if the job merges a buffer in another way. Its other workers may still be pushing, and an
+/// increase must not be taken for a value.
+fn check_merge_rule(known: &VariableSpec, wanted: &OptimizerSpec) -> Result<()> {
+    match (known.optimizer.rule, wanted.rule) {
+        (Rule::Merge(old), Rule::Merge(new)) if old.rule != new.rule => Err(Error::usage(format!(
+            "the job merges buffer {:?} by \"{}\", but this program by \"{}\"; declare the job's \
+             rule, or warm-start a new job from this one",
+            known.name, old.rule, new.rule
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn mismatch_hint(state: &JobState) -> String {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
 use downpour_core::id::{SessionId, VariableId};
-use downpour_core::model::optimizer::PushRate;
+use downpour_core::model::optimizer::{Merge, PushRate};
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::ClosedSessions;
@@ -246,6 +246,26 @@ pub(crate) fn to_proto(
         updates: contribution.updates.iter().map(update).collect(),
         steps: contribution.steps.iter().copied().map(Into::into).collect(),
     }
+}
+
+/// Combines the changes of a buffer. `block_bytes` returns the size of each block.
+pub(crate) fn merged_blocks<'a>(
+    merge: Merge,
+    changes: impl Iterator<Item = &'a Change>,
+    block_bytes: impl Fn(u32) -> usize,
+) -> Blocks {
+    let mut pushes: BTreeMap<u32, Vec<&[u8]>> = BTreeMap::new();
+    for change in changes {
+        let Change::Gradients(blocks) = change else { continue };
+        let mut rest = &blocks.floats[..];
+        for &number in &blocks.numbers {
+            let (block, after) = rest.split_at(block_bytes(number));
+            pushes.entry(number).or_default().push(block);
+            rest = after;
+        }
+    }
+    let combined: Vec<u8> = pushes.values().flat_map(|block| merge.combine(block)).collect();
+    Blocks { numbers: pushes.into_keys().collect(), floats: combined.into() }
 }
 
 /// An accumulator for gradients that cover different sets of rows or blocks.

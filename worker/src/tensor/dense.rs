@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use downpour_core::id::VariableId;
-use downpour_engine::Average;
+use downpour_engine::{MergeRule, Rule};
 use parking_lot::Mutex;
 use tch::{Kind, Tensor};
 
-use crate::Result;
+use crate::{Error, Result};
 
 /// A tensor of a `VarStore` and the dense variable that it mirrors.
 #[derive(Debug)]
@@ -16,45 +16,82 @@ pub(crate) struct DenseVariable {
     pub(crate) id: VariableId,
     /// Shares its storage with the `VarStore`.
     pub(crate) tensor: Tensor,
-    /// Set if the tensor is a running statistic.
-    pub(crate) statistic: Option<Statistic>,
+    /// Set if the tensor is a running statistic or has a merge rule.
+    pub(crate) buffer: Option<Buffer>,
 }
 
-/// The state from which the observed value of a running statistic is recovered.
+/// The state from which a step's change of a buffer is recovered.
 #[derive(Clone, Debug)]
-pub(crate) struct Statistic {
-    pub(crate) average: Average,
-    /// The tensor's values before the forward pass.
-    pub(crate) before: Arc<Mutex<Vec<f32>>>,
+pub(crate) struct Buffer {
+    rule: Rule,
+    known: Arc<Mutex<KnownValues>>,
+}
+
+#[derive(Debug, Default)]
+struct KnownValues {
+    /// The tensor's values after the last write or backward pass.
+    values: Vec<f32>,
+    /// Whether that was a backward pass, so that no step would push a further change.
+    is_after_step: bool,
+}
+
+impl Buffer {
+    /// Returns `None` for the rule of a weight.
+    pub(crate) fn with_rule(rule: Rule) -> Option<Self> {
+        let is_buffer = matches!(rule, Rule::Average(_) | Rule::Merge(_));
+        is_buffer.then(|| Self { rule, known: Arc::default() })
+    }
 }
 
 impl DenseVariable {
     /// Overwrites the tensor in place. Calling this between a forward pass and its backward pass
     /// produces wrong gradients without any error.
     pub(crate) fn write(&self, values: &[f32]) -> Result<()> {
+        if let Some(Buffer { rule, known }) = &self.buffer {
+            let new = KnownValues { values: values.to_vec(), is_after_step: false };
+            let old = std::mem::replace(&mut *known.lock(), new);
+            if matches!(rule, Rule::Merge(_))
+                && old.is_after_step
+                && old.values.iter().all(|value| value.is_finite())
+                && old.values != floats(&self.tensor)?
+            {
+                return Err(Error::usage(format!(
+                    "buffer {:?} was changed between two steps, so the change would be lost; \
+                     change it before `Step::backward`",
+                    self.name
+                )));
+            }
+        }
         let source = Tensor::f_from_slice(values)?.f_view(self.tensor.size().as_slice())?;
         tch::no_grad(|| self.tensor.shallow_clone().f_copy_(&source))?;
-        if let Some(statistic) = &self.statistic {
-            values.clone_into(&mut statistic.before.lock());
-        }
         Ok(())
     }
 
-    /// Returns the value that a running statistic has observed since the last write or call, if
-    /// any.
+    /// Returns what to push for the change of a buffer since the last write or call, if any.
     pub(crate) fn take_observed(&self) -> Result<Option<(VariableId, Vec<f32>)>> {
-        let Some(Statistic { average, before }) = &self.statistic else { return Ok(None) };
+        let Some(Buffer { rule, known }) = &self.buffer else { return Ok(None) };
         let after = floats(&self.tensor)?;
-        let mut before = before.lock();
-        let observed = average.observed(&before, &after);
-        *before = after;
+        let mut known = known.lock();
+        let is_lowered = || known.values.iter().zip(&after).any(|(old, new)| new < old);
+        let observed = match rule {
+            Rule::Merge(merge) if merge.rule == MergeRule::Max && is_lowered() => {
+                return Err(Error::usage(format!(
+                    "a step has lowered buffer {:?}, which keeps its maximum; use `MergeRule::Last`",
+                    self.name
+                )));
+            }
+            Rule::Merge(merge) => merge.change(&known.values, &after),
+            Rule::Average(average) => average.observed(&known.values, &after),
+            _ => None,
+        };
+        *known = KnownValues { values: after, is_after_step: true };
         Ok(observed.map(|observed| (self.id, observed)))
     }
 
     pub(crate) fn shallow_clone(&self) -> Self {
         let name = self.name.clone();
-        let statistic = self.statistic.clone();
-        Self { name, id: self.id, tensor: self.tensor.shallow_clone(), statistic }
+        let buffer = self.buffer.clone();
+        Self { name, id: self.id, tensor: self.tensor.shallow_clone(), buffer }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Compares shared running statistics and the loss of several labels with plain LibTorch.
 
-use downpour::{Features, Paths, Schema, Sgd, models};
+use downpour::{Features, MergeRule, Paths, Schema, Sgd, models};
 use tch::nn::{self, ModuleT, VarStore};
 use tch::{Device, Kind, Reduction, Tensor};
 
@@ -36,6 +36,40 @@ fn running_statistics_are_shared_and_match_a_local_layer() {
     assert!(floats(&local.running_mean)[0] > 10.0);
     assert!(other.running_mean.allclose(&local.running_mean, 1e-5, 0.0, false));
     assert!(other.running_var.allclose(&local.running_var, 1e-5, 0.0, false));
+}
+
+#[test]
+fn buffers_are_merged_by_their_rules() {
+    let cluster = TestCluster::start();
+    let data = cluster.file("train.csv", &clicks(200));
+    let vars = VarStore::new(Device::Cpu);
+    let layer = nn::linear(vars.root(), 2, 1, Default::default());
+    let zero = || Tensor::zeros([1], (Kind::Float, Device::Cpu));
+    let mut samples = zero();
+    let mut clock = zero();
+    let job = cluster.job("buffers");
+    job.dense("net", &vars, Sgd::lr(1e-4)).unwrap();
+    job.buffer("samples", &samples, MergeRule::Sum).unwrap();
+    job.buffer("clock", &clock, MergeRule::Max).unwrap();
+    let features = Features::new().dense(["user", "x"]).label("click");
+    let mut steps =
+        job.train(Paths::new([data]), features).options(&unshuffled(20)).unwrap().start().unwrap();
+    while let Some(step) = steps.next().unwrap() {
+        samples += 20.0;
+        clock.copy_(&Tensor::from_slice(&[step.clock() as f32]));
+        let logits = layer.forward_t(&step.dense(), true).squeeze_dim(1);
+        let loss = models::loss(&logits, &step).unwrap();
+        step.backward(&loss).unwrap().push().unwrap();
+    }
+    job.finish().unwrap();
+    let other = cluster.job("buffers");
+    let stored = zero();
+    for (name, expected) in [("samples", 200.0), ("clock", 9.0)] {
+        other.existing_buffer(name, &stored).unwrap();
+        assert_eq!(floats(&stored), [expected]);
+    }
+    let error = other.buffer("samples", &stored, MergeRule::Last).unwrap_err();
+    assert!(error.to_string().contains("by \"sum\""), "{error}");
 }
 
 #[test]

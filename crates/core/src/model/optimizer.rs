@@ -34,6 +34,7 @@ mod adam_w;
 mod average;
 mod damping;
 mod ftrl;
+mod merge;
 mod momentum;
 mod observation;
 mod options;
@@ -53,6 +54,7 @@ pub use adam_w::AdamW;
 pub use average::Average;
 pub use damping::{AVERAGING_WINDOW_MAX, StaleRow, averaging_window, summary};
 pub use ftrl::Ftrl;
+pub use merge::{Merge, MergeRule};
 pub use momentum::Momentum;
 pub use observation::{Count, Latest};
 pub use options::{OptimizerKind, OptimizerOptions, ScheduleKind};
@@ -111,6 +113,8 @@ pub enum Rule {
     Ftrl(Ftrl),
     /// A moving average of the pushed values, for running statistics. It is not an optimizer.
     Average(Average),
+    /// The last value, the sum or the maximum of the pushes, for buffers. It is not an optimizer.
+    Merge(Merge),
     /// Decayed sums of the pushed counts, for an item set. It is not an optimizer.
     Count(Count),
     /// The latest pushed row, for an item set. It is not an optimizer.
@@ -141,7 +145,20 @@ macro_rules! rules {
     };
 }
 
-rules!(Sgd, Momentum, Adagrad, RowwiseAdagrad, RmsProp, Adam, AdamW, Ftrl, Average, Count, Latest);
+rules!(
+    Sgd,
+    Momentum,
+    Adagrad,
+    RowwiseAdagrad,
+    RmsProp,
+    Adam,
+    AdamW,
+    Ftrl,
+    Average,
+    Merge,
+    Count,
+    Latest
+);
 
 /// An optimizer slot: state that is stored alongside the parameters of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -210,16 +227,15 @@ impl OptimizerSpec {
             Rule::AdamW(adam) => adam.validate(),
             Rule::Ftrl(ftrl) => ftrl.validate(),
             Rule::Average(average) => average.validate(),
+            Rule::Merge(merge) => merge.validate(),
             Rule::Count(_) | Rule::Latest(_) => Ok(()),
         }?;
-        if let Rule::Average(Average { momentum }) = self.rule {
-            let plain = "used without a schedule, clipping or decay";
-            require(
-                *self == Self { frozen: self.frozen, ..Self::new(self.rule) },
-                "average.momentum",
-                momentum,
-                plain,
-            )?;
+        let is_plain = *self == Self { frozen: self.frozen, ..Self::new(self.rule) };
+        let plain = "used without a schedule, clipping or decay";
+        match self.rule {
+            Rule::Average(rule) => require(is_plain, "average.momentum", rule.momentum, plain)?,
+            Rule::Merge(rule) => require(is_plain, "merge.parts", rule.parts, plain)?,
+            _ => {}
         }
         self.schedule.validate()?;
         if let Some(norm) = self.clip_row_norm {
@@ -239,14 +255,16 @@ impl OptimizerSpec {
     /// Learning rates, clipping and gradient statistics do not apply to such a variable.
     #[must_use]
     pub const fn is_trainable(&self) -> bool {
-        !matches!(self.rule, Rule::Average(_) | Rule::Count(_) | Rule::Latest(_))
+        !matches!(self.rule, Rule::Average(_) | Rule::Merge(_) | Rule::Count(_) | Rule::Latest(_))
     }
 
     /// Returns the optimizer slots in the order in which a row's state stores them.
     #[must_use]
     pub const fn slots(&self) -> &'static [OptimizerSlot] {
         match &self.rule {
-            Rule::Sgd(_) | Rule::Average(_) | Rule::Count(_) | Rule::Latest(_) => &[],
+            Rule::Sgd(_) | Rule::Average(_) | Rule::Merge(_) | Rule::Count(_) | Rule::Latest(_) => {
+                &[]
+            }
             Rule::Momentum(_) => &Momentum::SLOTS,
             Rule::Adagrad(_) => &Adagrad::SLOTS,
             Rule::RowwiseAdagrad(_) => &RowwiseAdagrad::SLOTS,
@@ -318,6 +336,7 @@ impl OptimizerSpec {
             Rule::AdamW(adam) => Kernel::Adam(adam.kernel(scalars)),
             Rule::Ftrl(ftrl) => Kernel::Ftrl(ftrl.kernel(scalars)),
             Rule::Average(average) => Kernel::Average(*average),
+            Rule::Merge(merge) => Kernel::Merge(*merge),
             Rule::Count(_) => Kernel::Count,
             Rule::Latest(_) => Kernel::Latest,
         };
@@ -360,6 +379,7 @@ enum Kernel {
     Adam(adam::Kernel),
     Ftrl(ftrl::Kernel),
     Average(Average),
+    Merge(Merge),
     Count,
     Latest,
 }
@@ -416,6 +436,7 @@ impl Update {
             Kernel::Adam(kernel) => self.run_kernel(kernel, rows),
             Kernel::Ftrl(kernel) => self.run_kernel(kernel, rows),
             Kernel::Average(kernel) => self.run_kernel(kernel, rows),
+            Kernel::Merge(kernel) => self.run_with(kernel, Unmodified, rows),
             Kernel::Count => self.run_with(Count, Unmodified, rows),
             Kernel::Latest => self.run_with(Latest, Unmodified, rows),
         }

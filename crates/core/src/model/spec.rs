@@ -218,6 +218,10 @@ impl VariableSpec {
                 let problem = "average applies only to dense variables, not to tables";
                 Err(InvalidSpec::new("optimizer", problem))
             }
+            Shape::Table(_) if matches!(self.optimizer.rule, Rule::Merge(_)) => {
+                let problem = "merge applies only to dense variables, not to tables";
+                Err(InvalidSpec::new("optimizer", problem))
+            }
             Shape::Table(table) => {
                 check_range("table.dim", table.dim.into(), 1, DIM_MAX.into())?;
                 check_name("table.group", &table.group)?;
@@ -247,6 +251,13 @@ impl VariableSpec {
                     dense.shape.iter().try_fold(1u64, |product, &size| product.checked_mul(size));
                 let floats = product.unwrap_or(u64::MAX);
                 check_range("dense.shape (product)", floats, 1, DENSE_FLOATS_MAX)?;
+                if let Rule::Merge(merge) = self.optimizer.rule
+                    && !(floats.is_multiple_of(u64::from(merge.parts))
+                        && dense.block_floats.is_multiple_of(merge.parts))
+                {
+                    let problem = "must divide the number of floats of the variable and of a block";
+                    return Err(InvalidSpec::new("merge.parts", problem));
+                }
                 let blocks = floats.div_ceil(dense.block_floats.into());
                 check_range("dense.shape (blocks)", blocks, 1, DENSE_BLOCKS_MAX)
             }

@@ -1,6 +1,7 @@
 //! Writes and lists the values of variables outside of training.
 
-use downpour_client::{Assignment, Content};
+use downpour_client::{Assignment, Content, DenseTensor, PushBatch};
+use downpour_core::model::optimizer::Rule;
 use downpour_core::model::spec::Shape;
 use downpour_core::protocol::claims::Work;
 
@@ -57,6 +58,34 @@ impl Variables {
         self.connection.cluster().block_on_interruptible(async {
             with_session_error(session, self.assign_in_turn(assignment).await).await
         })
+    }
+
+    /// Merges a [change](crate::Merge::change) that belongs to no step into a buffer, after this
+    /// process's earlier pushes. It does not wait for a round.
+    ///
+    /// # Errors
+    /// Fails if the job has no such buffer, or if the change does not fit it or is not finite.
+    pub fn merge_dense(&self, name: &str, change: &[f32]) -> Result<()> {
+        if !matches!(self.rule(name)?, Rule::Merge(_)) {
+            return Err(Error::usage(format!("variable {name:?} has no merge rule")));
+        }
+        let session = self.connection.session();
+        let stored = session.state().variable_named(name).map(|found| found.spec.optimizer.rule);
+        if !matches!(stored, Some(Rule::Merge(_))) {
+            // The variable was a weight, and no loop has applied this process's definition yet.
+            self.optimizers.apply()?;
+        }
+        self.connection.wait_for_pushes()?;
+        let dense = vec![DenseTensor { variable: self.id(name)?, floats: change.into() }];
+        let batch = PushBatch { dense, ..PushBatch::default() };
+        let push = async {
+            session.push(&batch).await?.await?.applied()?;
+            Ok::<(), Error>(())
+        };
+        let merged = async { with_session_error(session, push.await).await };
+        let merged = self.connection.cluster().block_on_interruptible(merged);
+        self.asynchrony.lock().note_assignment();
+        merged
     }
 
     /// Passes all stored rows of a table to `each`, about 512 KiB at a time: their keys, and their

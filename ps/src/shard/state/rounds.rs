@@ -15,7 +15,7 @@ use super::{
     ApplyError, ApplyStats, FiniteCheck, Parameters, ShardState, UninitializedBlocks, VariableState,
 };
 use crate::storage::record::{Blocks, Change, EndRound, Push, RoundStep, Update};
-use crate::storage::rounds::{Contribution, GradientSum, cost, update_cost};
+use crate::storage::rounds::{Contribution, GradientSum, cost, merged_blocks, update_cost};
 use crate::storage::table::{Admission, RowHints};
 
 /// Maximum bytes of all sessions' contributions to a round on one shard. Pushes beyond this limit
@@ -229,12 +229,19 @@ impl ShardState {
 }
 
 impl VariableState {
-    /// Returns the sum of validated gradients divided by `contributors`.
+    /// Returns the sum of validated gradients divided by `contributors`, or the merged changes of a
+    /// buffer.
     fn mean<'a>(
         &self,
         gradients: impl Iterator<Item = &'a Change>,
         contributors: usize,
     ) -> Option<Change> {
+        if let (Rule::Merge(merge), Parameters::Dense(dense)) =
+            (self.variable.spec.optimizer.rule, &self.parameters)
+        {
+            let blocks = merged_blocks(merge, gradients, |number| dense.block_bytes(number));
+            return Some(Change::Gradients(blocks));
+        }
         let mut sum = GradientSum::default();
         for change in gradients {
             match (&self.parameters, change) {

@@ -1,5 +1,6 @@
 //! An exponential moving average, for running statistics.
 
+use super::Rule;
 use super::row::{self, Element, Gradient, Row};
 use crate::model::parameter::{InvalidParameter, require};
 use crate::model::spec::VariableSpec;
@@ -43,7 +44,7 @@ impl VariableSpec {
     #[must_use]
     pub fn is_norm_statistic(&self) -> bool {
         let attribute = self.name.rsplit(['.', '/']).next().unwrap_or_default();
-        !self.optimizer.is_trainable()
+        matches!(self.optimizer.rule, Rule::Average(_))
             && matches!(attribute, "running_mean" | "running_var" | "running_weight")
     }
 }

@@ -82,7 +82,7 @@ impl OptimizerKind {
             Rule::Adam(_) => Self::Adam,
             Rule::AdamW(_) => Self::AdamW,
             Rule::Ftrl(_) => Self::Ftrl,
-            Rule::Average(_) | Rule::Count(_) | Rule::Latest(_) => return None,
+            Rule::Average(_) | Rule::Merge(_) | Rule::Count(_) | Rule::Latest(_) => return None,
         })
     }
 

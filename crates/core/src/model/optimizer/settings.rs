@@ -16,7 +16,7 @@ impl Rule {
             Rule::Adam(rule) => &mut rule.learning_rate,
             Rule::AdamW(rule) => &mut rule.learning_rate,
             Rule::Ftrl(rule) => &mut rule.learning_rate,
-            Rule::Average(_) | Rule::Count(_) | Rule::Latest(_) => return None,
+            Rule::Average(_) | Rule::Merge(_) | Rule::Count(_) | Rule::Latest(_) => return None,
         })
     }
 }
@@ -126,6 +126,7 @@ impl OptimizerSpec {
             "adam_w" => AdamW { beta1, beta2, epsilon, weight_decay }
             "ftrl" => Ftrl { beta, l1, l2 }
             "average" => Average { momentum }
+            "merge" => Merge { rule }
             "count" => Count {}
             "latest" => Latest {}
         };

@@ -343,7 +343,9 @@ fn apply_by_definition(
         let w = weights[i];
         weights[i] = match spec.rule {
             Rule::Sgd(_) => w - lr * g,
-            Rule::Count(_) | Rule::Latest(_) => unreachable!("these rules take whole rows"),
+            Rule::Merge(_) | Rule::Count(_) | Rule::Latest(_) => {
+                unreachable!("these rules take whole rows")
+            }
             Rule::Average(Average { momentum }) => (1.0 - momentum) * w + momentum * g,
             Rule::Momentum(Momentum { momentum, nesterov, .. }) => {
                 state[i] = momentum * state[i] + g;
