@@ -298,17 +298,18 @@ impl Job {
         )
     }
 
-    fn set_optimizer(
+    fn set_optimizers(
         &self,
         py: Python<'_>,
-        variables: Vec<String>,
-        optimizer: Optimizer,
+        groups: Vec<(Vec<String>, Optimizer)>,
     ) -> PyResult<()> {
         self.with_job(py, move |job| {
-            let spec = optimizer.spec()?;
-            variables
-                .iter()
-                .try_for_each(|name| job.optimizers().declare_optimizer(name, |_| spec))?;
+            for (variables, optimizer) in &groups {
+                let spec = optimizer.spec()?;
+                for name in variables {
+                    job.optimizers().declare_optimizer(name, |_| spec)?;
+                }
+            }
             job.optimizers().apply()
         })
     }

@@ -273,14 +273,17 @@ pub fn variable_name(prefix: &str, tensor: &str) -> Result<String> {
 /// Fails if the job merges a buffer in another way. Its other workers may still be pushing, and an
 /// increase must not be taken for a value.
 fn check_merge_rule(known: &VariableSpec, wanted: &OptimizerSpec) -> Result<()> {
-    match (known.optimizer.rule, wanted.rule) {
-        (Rule::Merge(old), Rule::Merge(new)) if old.rule != new.rule => Err(Error::usage(format!(
-            "the job merges buffer {:?} by \"{}\", but this program by \"{}\"; declare the job's \
-             rule, or warm-start a new job from this one",
-            known.name, old.rule, new.rule
-        ))),
-        _ => Ok(()),
-    }
+    let Rule::Merge(old) = known.optimizer.rule else { return Ok(()) };
+    let new = match wanted.rule {
+        Rule::Merge(new) if new.rule != old.rule => new.rule.to_string(),
+        Rule::Average(_) => "average".to_owned(),
+        _ => return Ok(()),
+    };
+    Err(Error::usage(format!(
+        "the job merges buffer {:?} by \"{}\", but this program by {new:?}; declare the job's \
+         rule, or warm-start a new job from this one",
+        known.name, old.rule
+    )))
 }
 
 fn mismatch_hint(state: &JobState) -> String {

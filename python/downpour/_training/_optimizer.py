@@ -54,7 +54,7 @@ class _Group:
         options = {name: entry[name] for name in self.rule.options if name != "lr"}
         if any(value != self.rule.options[name] for name, value in options.items()):
             rule = self.rule.with_options(options)
-            model.native.set_optimizer(self.names, rule.definition())
+            model.native.set_optimizers([(self.names, rule.definition())])
             self.rule = rule
             self.changes = self.changes + 1
             if self.changes == 10:

@@ -52,6 +52,8 @@ impl Variables {
         let Some((variable, Shape::Dense(dense))) = found else {
             return Err(Error::usage(format!("the job has no dense variable {name:?}")));
         };
+        // A round that is still open would apply an earlier step on top of the new values.
+        self.connection.wait_for_pushes()?;
         let keys = &Vec::from_iter(0..u64::from(dense.blocks()));
         let assignment =
             Assignment { variable, keys, values, content: Content::Weights, imported: false };
