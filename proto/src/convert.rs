@@ -6,6 +6,7 @@ pub mod clock;
 pub mod delta;
 pub mod lifecycle;
 mod marks;
+pub mod progress;
 mod reshard;
 mod storage;
 mod stream;
@@ -760,6 +761,7 @@ mod tests {
             LrDecay::Step { every: 3.into(), factor: 0.5 },
             LrDecay::Cosine { steps: 4.into(), floor: 0.25 },
             LrDecay::Cosine { steps: Length::Epochs(0.5), floor: 0.25 },
+            LrDecay::Cosine { steps: Length::Samples(640), floor: 0.25 },
         ];
         for (spec, then) in optimizers.iter().flat_map(|spec| decays.map(|then| (spec, then))) {
             for (warm_up_steps, clip_row_norm) in [(0, None), (7, Some(2.0))] {

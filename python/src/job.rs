@@ -433,6 +433,19 @@ impl Job {
         Ok(self.0.get(py)?.job.staleness())
     }
 
+    fn progress(&self, py: Python<'_>) -> PyResult<u64> {
+        self.with_job(py, engine::Job::progress)
+    }
+
+    fn trained_steps(&self, py: Python<'_>) -> PyResult<u64> {
+        self.with_job(py, engine::Job::trained_steps)
+    }
+
+    fn mean_weight(&self, py: Python<'_>, weights: FloatsIn<'_>) -> PyResult<f64> {
+        let weights = to_vec(&weights);
+        self.with_job(py, move |job| job.mean_weight(&weights))
+    }
+
     fn set_lockstep(&self, py: Python<'_>, is_lockstep: bool) -> PyResult<()> {
         self.0.get(py)?.job.set_lockstep(is_lockstep);
         Ok(())

@@ -90,7 +90,7 @@ fn predict(net: &nn::Sequential, step: &Step) -> Tensor {
 
 fn cross_entropy(logits: &Tensor, step: &Step) -> Tensor {
     let labels = step.labels();
-    let weights = Some(step.weights());
+    let weights = Some(step.loss_weights());
     logits.binary_cross_entropy_with_logits(&labels, weights, None, tch::Reduction::Mean)
 }
 

@@ -173,6 +173,7 @@ forward!(Job {
         fn existing_table(name: &str) -> TableHandle;
         fn report_check(check: &crate::DataCheck) -> ();
         fn finish_warm_start() -> ();
+        fn progress() -> u64;
         fn import(table: &str, options: engine::ImportOptions, progress: impl FnMut(u64)) -> engine::Import;
         fn finish() -> ();
     }

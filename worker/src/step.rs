@@ -73,6 +73,7 @@ forward!(Step {
         fn clock() -> u64;
         fn batch() -> &Encoded;
         fn wants_scores() -> bool;
+        fn mean_weight() -> f64;
     }
 });
 
@@ -273,6 +274,13 @@ impl Step {
             [] => Tensor::ones([self.len() as i64], (Kind::Float, self.context.device)),
             weights => self.tensor(weights),
         }
+    }
+
+    /// Returns the sample weights divided by the job's [mean weight](Step::mean_weight), with shape
+    /// `[batch]`. Multiply the losses by them, and take the plain mean. Dividing by the weights of
+    /// the batch instead would cancel them in a small or sorted batch.
+    pub fn loss_weights(&self) -> Tensor {
+        self.weights() / self.mean_weight()
     }
 
     fn tensor(&self, values: &[f32]) -> Tensor {

@@ -194,6 +194,7 @@ pub fn apply(shard: &mut Shard, request: v1::PushRequest, headroom: u64) {
             rejection: None,
             updates: part.updates.into_iter().map(update).collect(),
             steps: request.steps.iter().copied().map(Into::into).collect(),
+            trained: None,
         };
         let context = PushContext {
             epoch: shard.epoch(),

@@ -129,9 +129,14 @@ impl State {
         check_open(job, session)?;
         let name = &job.view.spec.name;
         let mut variables = job.view.variables.clone();
-        // The schedule of a variable that is added to a trained model starts now.
+        // The schedule of a variable that is added to a trained model starts now. Only shard 0
+        // knows the exact progress.
         let clock = self.cluster.task_queues.get(&id).map_or(0, |queue| queue.totals().clock);
-        let history = OptimizerHistory { schedule_start: clock.into(), ..Default::default() };
+        let history = OptimizerHistory {
+            schedule_start: clock.into(),
+            is_start_estimated: clock > 0,
+            ..Default::default()
+        };
         let mut numbers = Vec::with_capacity(specs.len());
         for spec in specs {
             let known = variables.iter().find(|variable| variable.spec.name == spec.name);

@@ -10,7 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, SessionId, VariableId};
 use downpour_core::model::encoding::Encoding;
+use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::convert;
 use downpour_proto::v1::{self, pull_part_response::Result as PartResult};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -50,6 +52,8 @@ pub struct PullOptions<'a> {
     /// Whether to read the weights that stale gradients are applied to, instead of their average
     /// (docs/internals/protocol.md 2.18).
     pub latest: bool,
+    /// Whether to read shard 0 even if it has none of the values, for the job's progress.
+    pub progress: bool,
     /// The optimizer state to read.
     pub state: Option<&'a mut OptimizerState>,
     /// The W3C `traceparent` under which the servers record their spans, unless it is empty.
@@ -106,7 +110,7 @@ impl Puller {
     ) -> Result<Option<PullPosition>, Error> {
         let mut changes = self.watched.subscribe();
         let mut ended = self.ended.subscribe();
-        let PullOptions { compresses, latest, .. } = *options;
+        let PullOptions { compresses, latest, progress, .. } = *options;
         let traceparent = &options.traceparent;
         let mut optimizer_state = options.state.as_deref_mut();
         let job = self.watched.current();
@@ -128,6 +132,9 @@ impl Puller {
             compresses,
             self.servers.message_bytes(),
         )?;
+        if progress {
+            Work::add_progress(&mut work);
+        }
         let deadline = sleep(self.deadline);
         tokio::pin!(deadline);
         let mut pulled = PullPosition::default();
@@ -284,6 +291,10 @@ impl Puller {
                     *lsn = (*lsn).min(Lsn(values.lsn));
                     let clock = pulled.clocks.entry(shard).or_insert(values.clock);
                     *clock = (*clock).min(values.clock);
+                    if shard == CLOCK_SHARD {
+                        pulled.progress = convert::progress::from_wire(values.progress)
+                            .map_err(|invalid| protocol_error(invalid.to_string()))?;
+                    }
                     pulled.changes.push((shard, Lsn(values.changed_lsn)));
                     if let Some(v1::PulledState { sequence, .. }) = values.state {
                         let lowest = pulled.sequences.entry(shard).or_insert(sequence);

@@ -21,6 +21,7 @@ use downpour_core::id::{Lsn, PrimaryEpoch, ShardId, VariableId};
 use downpour_core::model::optimizer::PushRate;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_core::protocol::marks::TaskStep;
+use downpour_core::protocol::progress::{JobProgress, StepProgress};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
@@ -104,6 +105,11 @@ pub struct PushBatch<'a> {
     /// Progress through the current data, in epochs. It drives the schedules that are given in
     /// epochs.
     pub epoch: f32,
+    /// The job's progress before the step. It drives the schedules that are given in steps or
+    /// samples. Default: 0.
+    pub progress: JobProgress,
+    /// What the step adds to the job's progress. If set, shard 0 always gets a part.
+    pub trained: Option<JobProgress>,
     /// The W3C `traceparent` under which the servers record this push. Default: empty, not traced.
     pub traceparent: bytes::Bytes,
 }
@@ -111,7 +117,18 @@ pub struct PushBatch<'a> {
 impl PushBatch<'_> {
     /// Returns the learning rate inputs of a variable.
     pub(crate) fn rate(&self, variable: VariableId) -> PushRate {
-        PushRate { scale: self.lr_scales.get(&variable).copied().unwrap_or(1.0), epoch: self.epoch }
+        PushRate {
+            scale: self.lr_scales.get(&variable).copied().unwrap_or(1.0),
+            epoch: self.epoch,
+            steps: self.progress.steps,
+            samples: self.progress.samples,
+        }
+    }
+
+    /// Returns what shard 0 must count.
+    pub(crate) fn step_progress(&self) -> Option<StepProgress> {
+        let round = self.round.as_ref().map(|round| round.number);
+        self.trained.map(|added| StepProgress { added, round })
     }
 }
 

@@ -8,6 +8,7 @@ pub(crate) mod clock;
 pub(crate) mod initial_values;
 mod optimizers;
 mod primaries;
+mod progress;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use crate::push::buffers::BufferPool;
 use crate::push::context::PullPosition;
 use crate::push::encode;
 use crate::push::encode::Encoder;
+use crate::push::outbox::Coverage;
 use crate::push::pusher::{Accepted, Input, Pusher};
 use crate::push::{PushBatch, PushTicket, RolledBack};
 use crate::session::barrier::{BarrierTask, WorkGuard, WorkTracker};
@@ -636,7 +638,7 @@ impl Session {
                 state: Arc::clone(&state),
                 read,
                 sequences: batch.sequences.clone(),
-                steps: batch.steps.iter().copied().map(Into::into).collect(),
+                coverage: Coverage::of(batch),
                 traceparent,
                 parts,
                 lanes,

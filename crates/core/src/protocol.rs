@@ -6,6 +6,7 @@ pub mod consistency;
 pub mod dedup;
 pub mod lineage;
 pub mod marks;
+pub mod progress;
 pub mod quality;
 pub mod ramp;
 pub mod replacement;

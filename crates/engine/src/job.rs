@@ -1,6 +1,7 @@
 //! [`Job`], a thin face over the parts that own a job's state in this process.
 
 mod import;
+mod progress;
 
 use std::sync::Arc;
 use std::time::Duration;

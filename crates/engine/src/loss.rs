@@ -9,8 +9,8 @@ use crate::{Error, Result};
 /// values[i])`, where ℓ is the elementwise loss of the label's [`Objective`].
 ///
 /// This equals the sum over the labels of `loss_weight` times the label's mean loss. The mean
-/// covers the rows that have the label, and is weighted by the sample weights. Class weights scale
-/// the losses but not the divisor, like `pos_weight` in `torch.nn.BCEWithLogitsLoss`.
+/// covers the rows that have the label. Sample weights and class weights scale the losses but not
+/// the divisor, like `weight` and `pos_weight` in `torch.nn.BCEWithLogitsLoss`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Targets {
     /// The targets, as a row-major `[samples, labels]` matrix. All are finite.
@@ -21,18 +21,19 @@ pub struct Targets {
 
 impl Targets {
     /// Computes the targets of a batch that was encoded with `schema`. A label that names no
-    /// objective is binary.
+    /// objective is binary. The sample weights are divided by `mean_weight`, which must not be the
+    /// batch's own in training: see [`Step::mean_weight`](crate::Step::mean_weight).
     ///
     /// # Errors
     /// Fails if a binary label is outside [0, 1], where the cross-entropy is unbounded below.
-    pub fn new(schema: &Schema, batch: &Encoded) -> Result<Self> {
+    pub fn new(schema: &Schema, batch: &Encoded, mean_weight: f64) -> Result<Self> {
         let mut values = vec![0.0; batch.labels.len()];
         let mut weights = values.clone();
         let width = schema.labels().len();
         for (column, label) in schema.labels().iter().enumerate() {
             let rows = (0..batch.rows()).filter(|row| !batch.labels[row * width + column].is_nan());
             let sample_weight = |row: usize| batch.weights.get(row).map_or(1.0, |&w| f64::from(w));
-            let total = rows.clone().map(sample_weight).sum::<f64>().max(f64::MIN_POSITIVE);
+            let total = rows.clone().count() as f64 * mean_weight;
             for row in rows {
                 let at = row * width + column;
                 let (value, class_weight) = match (label.objective, batch.labels[at]) {

@@ -10,6 +10,7 @@
 //! contain nothing else (8.8).
 
 mod hold;
+mod known_progress;
 mod leases;
 mod ledger;
 mod loops;
@@ -38,6 +39,7 @@ use crate::spec::{Opened, Streaming};
 use crate::{Error, Result};
 use hold::Hold;
 pub(crate) use hold::ValidationPlan;
+pub(crate) use known_progress::KnownProgress;
 use leases::{Grant, TaskLeases};
 use ledger::Ledger;
 pub(crate) use ledger::{StepEnd, TaskRows};

@@ -36,6 +36,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use downpour_client::DenseCache;
+use downpour_core::protocol::progress::JobProgress;
 use downpour_data::{CheckOptions, DataCheck};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -420,6 +421,10 @@ impl Steps {
             return Err(Error::usage("the pipeline depth must be positive"));
         }
         let replays = metrics.is_some();
+        if replays {
+            // A restore may have taken the job back. The first pull brings its progress.
+            job.loops().known_progress().lock().set(JobProgress::default());
+        }
         let overlap = (replays && depth.is_none()).then(Overlap::default);
         let open_max = depth.unwrap_or(1);
         let depth_max = depth.unwrap_or(STEPS_MAX);
@@ -577,11 +582,8 @@ impl Steps {
         }
         self.context.metrics.lock().start_step(self.job.session(), loaded.prepared.epoch)?;
         if self.context.trains {
-            self.context.metrics.lock().warn_if_idle(
-                self.job.session(),
-                loaded.clock,
-                loaded.prepared.progress,
-            );
+            let now = self.context.observe_progress(&loaded);
+            self.context.metrics.lock().warn_if_idle(self.job.session(), now);
         }
         self.context.metrics.lock().started(self.depth());
         let mut wait = wait_start.elapsed();

@@ -127,7 +127,12 @@ fn update(update: &v1::Update) -> Result<(), Invalid> {
 
 impl From<&v1::Update> for PushRate {
     fn from(update: &v1::Update) -> Self {
-        PushRate { scale: update.lr_scale.unwrap_or(1.0), epoch: update.epoch }
+        PushRate {
+            scale: update.lr_scale.unwrap_or(1.0),
+            epoch: update.epoch,
+            steps: update.job_steps,
+            samples: update.job_samples,
+        }
     }
 }
 
@@ -135,6 +140,8 @@ impl v1::Update {
     /// Sets the fields that the primary needs to compute the update's learning rate.
     pub fn set_rate(&mut self, rate: PushRate) {
         (self.lr_scale, self.epoch) = ((rate.scale != 1.0).then_some(rate.scale), rate.epoch);
+        self.job_steps = rate.steps;
+        self.job_samples = rate.samples;
     }
 }
 

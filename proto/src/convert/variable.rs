@@ -9,22 +9,30 @@ use super::{is_default, required};
 use crate::v1::schedule::Then;
 use crate::{Invalid, v1};
 
-/// Returns a length as steps and epochs, of which at most one is nonzero.
-fn split(length: Length) -> (u64, f64) {
+/// Returns a length as steps, samples and epochs, of which at most one is nonzero.
+fn split(length: Length) -> (u64, u64, f64) {
     match length {
-        Length::Steps(steps) => (steps, 0.0),
-        Length::Epochs(epochs) => (0, epochs),
+        Length::Steps(steps) => (steps, 0, 0.0),
+        Length::Samples(samples) => (0, samples, 0.0),
+        Length::Epochs(epochs) => (0, 0, epochs),
     }
 }
 
-fn length(steps: u64, epochs: f64) -> Length {
-    if epochs == 0.0 { Length::Steps(steps) } else { Length::Epochs(epochs) }
+fn length(steps: u64, samples: u64, epochs: f64) -> Length {
+    if epochs != 0.0 {
+        Length::Epochs(epochs)
+    } else if samples != 0 {
+        Length::Samples(samples)
+    } else {
+        Length::Steps(steps)
+    }
 }
 
 impl From<Schedule> for v1::Schedule {
     fn from(schedule: Schedule) -> Self {
-        let (warm_up_steps, warm_up_epochs) = split(schedule.warm_up);
-        let (steps, decay_epochs) = split(schedule.then.length().unwrap_or_default());
+        let (warm_up_steps, warm_up_samples, warm_up_epochs) = split(schedule.warm_up);
+        let (steps, decay_samples, decay_epochs) =
+            split(schedule.then.length().unwrap_or_default());
         let then = match schedule.then {
             LrDecay::Constant => None,
             LrDecay::Step { factor, .. } => {
@@ -34,23 +42,37 @@ impl From<Schedule> for v1::Schedule {
                 Some(Then::Cosine(v1::CosineSchedule { steps, floor }))
             }
         };
-        v1::Schedule { warm_up_steps, warm_up_epochs, decay_epochs, then }
+        v1::Schedule {
+            warm_up_steps,
+            warm_up_epochs,
+            decay_epochs,
+            warm_up_samples,
+            decay_samples,
+            then,
+        }
     }
 }
 
 impl From<v1::Schedule> for Schedule {
     fn from(schedule: v1::Schedule) -> Self {
-        let v1::Schedule { warm_up_steps, warm_up_epochs, decay_epochs, then } = schedule;
+        let v1::Schedule {
+            warm_up_steps,
+            warm_up_epochs,
+            decay_epochs,
+            warm_up_samples,
+            decay_samples,
+            then,
+        } = schedule;
         let then = match then {
             None => LrDecay::Constant,
             Some(Then::Step(v1::StepSchedule { every, factor })) => {
-                LrDecay::Step { every: length(every, decay_epochs), factor }
+                LrDecay::Step { every: length(every, decay_samples, decay_epochs), factor }
             }
             Some(Then::Cosine(v1::CosineSchedule { steps, floor })) => {
-                LrDecay::Cosine { steps: length(steps, decay_epochs), floor }
+                LrDecay::Cosine { steps: length(steps, decay_samples, decay_epochs), floor }
             }
         };
-        Schedule { warm_up: length(warm_up_steps, warm_up_epochs), then }
+        Schedule { warm_up: length(warm_up_steps, warm_up_samples, warm_up_epochs), then }
     }
 }
 
@@ -60,7 +82,9 @@ impl From<&Variable> for v1::Variable {
             revision: history.revision,
             reset_revision: history.reset_revision,
             declared: history.declared.as_ref().map(Into::into),
-            start_clock: history.schedule_start.clock,
+            start_clock: history.schedule_start.steps,
+            start_samples: history.schedule_start.samples,
+            start_estimated: history.is_start_estimated,
             start_epoch: history.schedule_start.epoch,
             restarted_for_epochs: history.restarted_for_epochs,
             declared_storage: history.declared_storage.map(Into::into),
@@ -91,7 +115,12 @@ impl TryFrom<v1::Variable> for Variable {
             revision: wire.revision,
             reset_revision: wire.reset_revision,
             declared: wire.declared.map(TryInto::try_into).transpose()?,
-            schedule_start: ScheduleTime { clock: wire.start_clock, epoch: wire.start_epoch },
+            schedule_start: ScheduleTime {
+                steps: wire.start_clock,
+                samples: wire.start_samples,
+                epoch: wire.start_epoch,
+            },
+            is_start_estimated: wire.start_estimated,
             restarted_for_epochs: wire.restarted_for_epochs,
             declared_storage: wire.declared_storage.map(TryInto::try_into).transpose()?,
             finished_runs: wire.finished_runs,

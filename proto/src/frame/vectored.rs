@@ -282,6 +282,7 @@ impl Gather for v1::PulledPart {
         self.dense.iter().for_each(|dense| out.message(3, dense));
         self.state.iter().for_each(|state| out.message(4, state));
         out.uint(5, self.changed_lsn);
+        out.optional(20, self.progress.as_ref());
         out.uint(110, self.clock);
     }
 }
@@ -313,6 +314,7 @@ impl Gather for v1::PushRequest {
         self.parts.iter().for_each(|part| out.message(7, part));
         out.bytes(8, &self.traceparent);
         self.steps.iter().for_each(|step| out.small(9, step));
+        out.optional(20, self.trained.as_ref());
     }
 }
 
@@ -346,6 +348,8 @@ impl Gather for v1::Update {
         }
         out.float(121, self.epoch);
         out.uint(123, self.missed_steps);
+        out.uint(124, self.job_steps);
+        out.uint(125, self.job_samples);
     }
 }
 
@@ -427,6 +431,7 @@ impl Gather for v1::PushRecord {
         out.optional(4, self.rejection.as_ref());
         self.updates.iter().for_each(|update| out.message(5, update));
         self.steps.iter().for_each(|step| out.small(6, step));
+        out.optional(20, self.trained.as_ref());
     }
 }
 
@@ -519,6 +524,7 @@ mod tests {
                     dense,
                     state,
                     changed_lsn: lsn / 2,
+                    progress: Some(v1::JobProgress { samples: lsn, ..Default::default() }),
                     clock,
                 }))
             }),
@@ -574,12 +580,15 @@ mod tests {
                 summaries: traceparent.clone(),
                 more_tables: traceparent.clone(),
                 missed_steps: shard,
+                job_steps: clock,
+                job_samples: job,
             });
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
             let parts = vec![part, v1::PushPart::default()];
             assert_same_encoding(&v1::PushRequest {
                 request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(),
                 steps: vec![v1::TaskStep { run: job, task: clock, rows: 3, floor: 1 }; 2],
+                trained: Some(v1::StepProgress { added: None, round: clock }),
             })?;
             let compressed = shard % 2 == 0;
             let rows = tensors.into_iter();
@@ -635,7 +644,10 @@ mod tests {
             let updates = updates.chain([v1::ResolvedUpdate::default()]).collect();
             let step = v1::TaskStep { run: lsn, task: clock, rows: 3, floor: 1 };
             let steps = vec![step; 2 * usize::from(rejected)];
-            let push = v1::PushRecord { session, sequence: lsn, clock, rejection, updates, steps };
+            let trained = Some(v1::StepProgress { added: None, round: clock });
+            let push = v1::PushRecord {
+                session, sequence: lsn, clock, rejection, updates, steps, trained,
+            };
             let bodies = [
                 None,
                 Some(record::Body::Push(push)),

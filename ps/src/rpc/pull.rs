@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_core::model::encoding::Encoding;
 use downpour_node::trace::Span;
-use downpour_proto::convert::validate;
+use downpour_proto::convert::{progress, validate};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use downpour_proto::v1::pull_part_response::Result as PullResult;
@@ -33,6 +33,8 @@ const TYPICAL_BYTES: usize = 768 << 10;
 const NUMBER_BYTES_MAX: usize = 5;
 /// Maximum encoded size of a part, excluding its packs and dense variables.
 const PART_BYTES_MAX: usize = 48;
+/// Maximum encoded size of the job's progress, which only one part has.
+const PROGRESS_BYTES_MAX: usize = 48;
 /// Maximum encoded size of a pack in a part, excluding its values.
 const ROWS_BYTES_MAX: usize = 5;
 /// Maximum encoded size of a dense variable in a part, excluding its blocks.
@@ -117,7 +119,7 @@ fn value_capacity(parts: &[v1::PullPart]) -> usize {
     let overhead = |part: &v1::PullPart| {
         PART_BYTES_MAX + part.rows.len() * ROWS_BYTES_MAX + part.dense.len() * DENSE_BYTES_MAX
     };
-    MESSAGE_BYTES_MAX.saturating_sub(parts.iter().map(overhead).sum())
+    (MESSAGE_BYTES_MAX - PROGRESS_BYTES_MAX).saturating_sub(parts.iter().map(overhead).sum())
 }
 
 /// The reason why a part returned no values.
@@ -178,6 +180,7 @@ async fn pull_part(
     let mut done = read(&mut |state| {
         (pulled.lsn, pulled.clock) = (state.last().0, state.clock());
         pulled.changed_lsn = state.changed.0;
+        pulled.progress = progress::to_wire(state.progress());
         sequence = part.state.as_ref().map(|wanted| state.last_sequence(SessionId(wanted.session)));
         for wanted in &part.dense {
             pulled.dense.push(pull_dense(state, wanted, version, remaining)?);

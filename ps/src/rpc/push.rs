@@ -8,7 +8,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
+use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_core::protocol::progress::StepProgress;
 use downpour_node::trace::Span;
 use downpour_proto::access::Caller;
 use downpour_proto::convert::validate;
@@ -105,6 +107,7 @@ pub(crate) async fn apply(
     let span = Span::server(&request.traceparent, "downpour.v1.Shard/Push");
     let _applying = span.child("apply");
     span.check(validate::push_request(&request))?;
+    let trained = span.check(request.trained.map(StepProgress::try_from).transpose())?;
     let bytes =
         span.check(request.parts.iter().map(checked_part_bytes).sum::<Result<usize, _>>())?;
     process.metrics.pushed_bytes.inc_by(bytes as u64);
@@ -118,6 +121,7 @@ pub(crate) async fn apply(
         session: SessionId(request.session),
         clock: request.clock,
         steps: request.steps,
+        trained,
         view_version: request.view_version,
         for_this_incarnation: is_addressed_to(server.as_ref(), request.incarnation),
         traceparent: pending.span.traceparent(),
@@ -140,6 +144,7 @@ struct Header {
     session: SessionId,
     clock: u64,
     steps: Vec<v1::TaskStep>,
+    trained: Option<StepProgress>,
     view_version: u64,
     for_this_incarnation: bool,
     /// The parent of the backups' spans.
@@ -174,6 +179,7 @@ impl Header {
             sequence: part.sequence,
             clock: self.clock,
             steps: self.steps.iter().copied().map(Into::into).collect(),
+            trained: self.trained.filter(|_| key.shard == CLOCK_SHARD),
             rejection: None,
             updates,
         };

@@ -103,6 +103,7 @@ impl Assembler {
             lsn: last,
             newer_than: 0,
             clock: headers.iter().map(|header| header.metadata.clock).max().unwrap_or(0),
+            progress: first.metadata.progress.filter(|_| identity.shard == CLOCK_SHARD),
             variables: defined,
             epochs: vec![v1::SnapshotEpoch { epoch: epoch.0, previous_lsn: 0 }],
             closed: first.metadata.closed.clone(),

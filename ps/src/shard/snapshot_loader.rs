@@ -8,7 +8,7 @@ use downpour_core::protocol::clocks::ClockTable;
 use downpour_core::protocol::dedup::{DedupTable, Rejection, SessionState};
 use downpour_core::protocol::lineage::Lineage;
 use downpour_core::protocol::marks::{Marks, RUNS_MAX, RunMarks};
-use downpour_proto::convert::validate;
+use downpour_proto::convert::{progress, validate};
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::{Invalid, v1};
 
@@ -138,10 +138,12 @@ impl Loader {
         }
         let clock_table =
             metadata.clock_table.map(ClockTable::try_from).transpose()?.unwrap_or_default();
+        let progress = progress::from_wire(metadata.progress)?;
         let clock_state = (metadata.clock, PrimaryEpoch(metadata.rollback_epoch), clock_table);
         if !self.state.restore_metadata(variables, sessions, lineage, clock_state) {
             return Err(Invalid::new("metadata.variables", "do not match the previous snapshot"));
         }
+        self.state.progress = progress;
         self.state.restore_tables(tables, Lsn(metadata.newer_than))?;
         (self.stage, self.rows, self.blocks) = (Stage::Sessions, 0, 0);
         Ok(())
@@ -177,7 +179,8 @@ impl Loader {
         let rates = one.updates.iter().map(|one| (VariableId(one.variable), one.into())).collect();
         let updates = one.updates.into_iter().map(update).collect::<Result<_, Invalid>>()?;
         let steps = one.steps.into_iter().map(Into::into).collect();
-        let contribution = Contribution { round: one.round, updates, rates, steps };
+        let trained = progress::from_wire(one.trained)?;
+        let contribution = Contribution { round: one.round, updates, rates, steps, trained };
         self.state.restore_contribution(SessionId(one.session), contribution)
     }
 

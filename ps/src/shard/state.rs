@@ -31,6 +31,7 @@ use downpour_core::protocol::dedup::{
     ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, SessionState,
 };
 use downpour_core::protocol::lineage::Lineage;
+use downpour_core::protocol::progress::JobProgress;
 use downpour_core::simd::prefetch::Prefetcher;
 use downpour_proto::tensor::{Keys, put_encoded};
 use downpour_proto::v1;
@@ -75,8 +76,10 @@ pub struct ShardState {
     lineage: Lineage,
     /// No value has changed after this LSN. A replica from a snapshot knows only the snapshot's.
     pub(crate) changed: Lsn,
-    /// The highest clock of any applied push, which drives learning rate schedules.
+    /// The highest clock of any applied push.
     clock: u64,
+    /// The job's progress on shard 0.
+    pub(super) progress: JobProgress,
     /// The epoch of the shard's last rollback to a checkpoint. Sequence numbers assigned before it
     /// are invalid.
     rollback_epoch: PrimaryEpoch,
@@ -178,6 +181,7 @@ impl ShardState {
             lineage: Lineage::default(),
             changed: Lsn::ZERO,
             clock: 0,
+            progress: JobProgress::default(),
             rollback_epoch: PrimaryEpoch(0),
             clock_table: ClockTable::default(),
             contributions: Contributions::default(),
@@ -228,6 +232,12 @@ impl ShardState {
     #[must_use]
     pub fn clock(&self) -> u64 {
         self.clock
+    }
+
+    /// Returns the job's progress. It is 0 on shards other than 0.
+    #[must_use]
+    pub fn progress(&self) -> JobProgress {
+        self.progress
     }
 
     /// Returns the number of rows in all tables.
@@ -343,6 +353,7 @@ impl ShardState {
         let metadata = MetadataSource {
             lineage: &self.lineage,
             clock: self.clock,
+            progress: self.progress,
             rollback_epoch: self.rollback_epoch,
             variables,
             keys,
@@ -661,6 +672,7 @@ impl ShardState {
         }
         if push.rejection.is_none_or(|rejection| rejection.is_partial()) {
             self.clock = self.clock.max(push.clock);
+            self.count_progress(push);
             self.mark_steps(push);
         }
         self.dedup_table.record(push.session, push.sequence, lsn, push.rejection);

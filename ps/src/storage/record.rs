@@ -11,6 +11,7 @@ use downpour_core::model::spec::Variable;
 use downpour_core::protocol::clocks::{ModeChange, Participant, Round};
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection};
 use downpour_core::protocol::marks::TaskStep;
+use downpour_core::protocol::progress::StepProgress;
 use downpour_proto::convert::attachment::{AttachmentChunk, parse_name};
 use downpour_proto::convert::{clock, validate};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
@@ -100,6 +101,8 @@ pub struct Push {
     pub updates: Vec<Update>,
     /// The ranges of records that the updates come from.
     pub steps: Vec<TaskStep>,
+    /// What the push adds to the job's progress. Only shard 0 gets it.
+    pub trained: Option<StepProgress>,
 }
 
 /// The shard version that a pull returned. A client sends it with the gradients computed from that
@@ -471,6 +474,7 @@ impl From<&Push> for v1::PushRecord {
             rejection: push.rejection.map(Into::into),
             updates: push.updates.iter().map(Into::into).collect(),
             steps: push.steps.iter().copied().map(Into::into).collect(),
+            trained: push.trained.map(Into::into),
         }
     }
 }
@@ -534,6 +538,7 @@ impl TryFrom<v1::PushRecord> for Push {
             sequence: push.sequence,
             clock: push.clock,
             steps: push.steps.into_iter().map(Into::into).collect(),
+            trained: push.trained.map(StepProgress::try_from).transpose()?,
             rejection,
             updates,
         })
@@ -576,7 +581,7 @@ mod tests {
             change,
             compressed: false,
             summaries: Bytes::new(),
-            rate: PushRate { scale: 0.5, epoch: 1.5 },
+            rate: PushRate { scale: 0.5, epoch: 1.5, steps: 7, samples: 224 },
         };
         let push = Push {
             session: SessionId(4),
@@ -585,6 +590,7 @@ mod tests {
             rejection: None,
             updates: vec![update],
             steps: Vec::new(),
+            trained: None,
         };
         let record = Record {
             lsn: Lsn::new(PrimaryEpoch(2), 1),
@@ -616,6 +622,7 @@ mod tests {
             session: SessionId(4),
             sequence: 6,
             clock: 2,
+            trained: Some(StepProgress { added: Default::default(), round: Some(3) }),
             rejection: None,
             updates: (1..).map(VariableId).zip(contributed).map(update).collect(),
             steps: Vec::new(),
@@ -676,6 +683,7 @@ mod tests {
                 rejection: None,
                 updates: resolved.collect(),
                 steps: Vec::new(),
+                trained: None,
             };
             let body = Some(v1::record::Body::Push(push));
             let shard = v1::ShardRecords {

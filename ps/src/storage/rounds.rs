@@ -14,6 +14,8 @@ use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::protocol::marks::TaskStep;
+use downpour_core::protocol::progress::JobProgress;
+use downpour_proto::convert::progress;
 use downpour_proto::tensor::Keys;
 use downpour_proto::{Invalid, v1};
 
@@ -50,6 +52,8 @@ pub(crate) struct Contribution {
     pub(crate) rates: BTreeMap<VariableId, PushRate>,
     /// The ranges of records of the latest push.
     pub(crate) steps: Vec<TaskStep>,
+    /// What that push adds to the job's progress.
+    pub(crate) trained: JobProgress,
 }
 
 impl Contribution {
@@ -130,6 +134,31 @@ impl Contributions {
         {
             buffered.rates.insert(variable, rate);
         }
+    }
+
+    /// Records what a session's push adds to the job's progress, even if it has no gradients for
+    /// this shard. Returns true if that dropped the gradients of an earlier round.
+    pub(crate) fn set_trained(
+        &mut self,
+        session: SessionId,
+        round: u64,
+        trained: JobProgress,
+    ) -> bool {
+        let buffered = self.sessions.entry(session).or_default();
+        let drops = buffered.round < round && !buffered.updates.is_empty();
+        if buffered.round < round {
+            self.bytes -= buffered.bytes();
+            *buffered = Contribution { round, ..Contribution::default() };
+        }
+        if buffered.round == round {
+            buffered.trained = trained;
+        }
+        drops
+    }
+
+    /// Iterates over the progress of the round's contributors, in session order.
+    pub(crate) fn trained(&self, round: &Round) -> impl Iterator<Item = JobProgress> {
+        self.of_round(round).map(|buffered| buffered.trained)
     }
 
     /// Records the ranges of records that the gradients which were just inserted come from.
@@ -213,7 +242,9 @@ impl Contributions {
 
     /// Writes the canonical encoding to `sink`, one word at a time.
     pub(crate) fn encode(&self, sink: &mut impl FnMut(u64)) {
-        for (session, Contribution { round, updates, rates, steps }) in &self.sessions {
+        for (session, Contribution { round, updates, rates, steps, trained }) in &self.sessions {
+            trained.words().into_iter().for_each(&mut *sink);
+            rates.values().flat_map(|rate| [rate.steps, rate.samples]).for_each(&mut *sink);
             steps.iter().flat_map(|step| [step.run, step.task, step.rows]).for_each(&mut *sink);
             let bits = rates.values().flat_map(|rate| [rate.scale, rate.epoch].map(f32::to_bits));
             bits.for_each(|bits| sink(bits.into()));
@@ -245,6 +276,7 @@ pub(crate) fn to_proto(
         round: contribution.round,
         updates: contribution.updates.iter().map(update).collect(),
         steps: contribution.steps.iter().copied().map(Into::into).collect(),
+        trained: progress::to_wire(contribution.trained),
     }
 }
 

@@ -19,7 +19,9 @@ use downpour_core::model::storage::RowLayout;
 use downpour_core::protocol::clocks::ClockTable;
 use downpour_core::protocol::dedup::{DedupTable, SessionState};
 use downpour_core::protocol::lineage::Lineage;
+use downpour_core::protocol::progress::JobProgress;
 use downpour_core::sim_bugs::{Bug, planted};
+use downpour_proto::convert;
 use downpour_proto::convert::attachment::AttachmentChunk;
 use downpour_proto::tensor::{KEY_BYTES, put_floats};
 use downpour_proto::v1;
@@ -291,6 +293,7 @@ struct OpenSnapshot {
 pub(crate) struct MetadataSource<'a> {
     pub(crate) lineage: &'a Lineage,
     pub(crate) clock: u64,
+    pub(crate) progress: JobProgress,
     pub(crate) rollback_epoch: PrimaryEpoch,
     pub(crate) variables: Vec<v1::SnapshotVariable>,
     /// Each has either removed keys or counts.
@@ -331,6 +334,7 @@ impl Snapshots {
         let MetadataSource {
             lineage,
             clock,
+            progress,
             rollback_epoch,
             variables,
             keys,
@@ -353,6 +357,7 @@ impl Snapshots {
                 lsn: range.at.0,
                 newer_than: newer_than.0,
                 clock,
+                progress: convert::progress::to_wire(progress),
                 variables,
                 epochs: lineage.starts().iter().map(epoch).collect(),
                 closed: Some(dedup_table.closed().into()),

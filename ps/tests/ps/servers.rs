@@ -459,6 +459,7 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
             }],
         }],
         steps: Vec::new(),
+        trained: None,
     };
     let record = |count: u64, body| v1::Record {
         lsn: 1 << 40 | count,

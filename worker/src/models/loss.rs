@@ -6,7 +6,8 @@ use crate::{Error, Result, Step};
 
 /// Returns the scalar loss that the step's schema defines: the sum of each label's mean loss times
 /// its `loss_weight`, with sample and class weights, and with missing labels masked (see
-/// [`Targets`]). A label that names no objective is binary.
+/// [`Targets`]). The sample weights are those of [`Step::loss_weights`].
+/// A label that names no objective is binary.
 ///
 /// `outputs` holds logits for binary labels and predictions for regressions.
 ///
@@ -24,7 +25,7 @@ pub fn loss(outputs: &Tensor, step: &Step) -> Result<Tensor> {
             outputs.size()
         )));
     }
-    let targets = Targets::new(step.schema(), step.batch())?;
+    let targets = Targets::new(step.schema(), step.batch(), step.mean_weight())?;
     let tensor = |values: &[f32]| {
         Tensor::f_from_slice(values)?.f_view(shape.as_slice())?.f_to_device(outputs.device())
     };

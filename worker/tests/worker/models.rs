@@ -83,12 +83,13 @@ fn loss_applies_masks_and_sample_class_and_label_weights() {
     let mut steps =
         job.train(Paths::new([data]), features).options(&unshuffled(4)).unwrap().start().unwrap();
     let step = steps.next().unwrap().unwrap();
+    assert_eq!(step.mean_weight(), 6.5 / 4.0);
     let outputs = Tensor::linspace(-2.0, 3.0, 12, (Kind::Float, Device::Cpu)).view([4, 3]);
     let outputs = outputs.set_requires_grad(true);
     let mean = |column, first, loss: &dyn Fn(Tensor, Tensor) -> Tensor| {
         let present = |all: &Tensor| all.select(1, column).narrow(0, first, 3);
-        let weights = step.weights().narrow(0, first, 3);
-        loss(present(&outputs), present(&step.labels())).dot(&weights) / weights.sum(Kind::Float)
+        let weights = step.loss_weights().narrow(0, first, 3);
+        loss(present(&outputs), present(&step.labels())).dot(&weights) / 3.0
     };
     let a = mean(0, 0, &|logits, labels| {
         let positive = Some(Tensor::from(3f32));

@@ -8,6 +8,7 @@ use bytes::BytesMut;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, ShardId, VariableId};
 use downpour_core::model::encoding::Encoding;
+use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_proto::pack::{TABLE_BYTES, put_table};
 use downpour_proto::tensor::{KEY_BYTES, RowSelection, get_rows, put_keys_at};
 use downpour_proto::v1;
@@ -34,22 +35,32 @@ enum Target {
     Rows { table: usize, start: usize, end: usize },
     /// Piece `at` of the cached tensor at index `tensor`.
     Dense { tensor: usize, at: usize },
+    /// Only the job's progress, which every response of shard 0 has.
+    Progress,
 }
 
 impl Work {
+    /// Makes sure that a pull reads shard 0.
+    pub(crate) fn add_progress(work: &mut Vec<Work>) {
+        if work.iter().all(|item| item.shard != CLOCK_SHARD) {
+            work.push(Work { shard: CLOCK_SHARD, target: Target::Progress, reply_bytes: 0 });
+        }
+    }
+
     /// Returns the index of the table and the range of the shard's keys, if the item reads rows.
     fn rows(&self) -> Option<(usize, Range<usize>)> {
         match self.target {
             Target::Rows { table, start, end } => Some((table, start..end)),
-            Target::Dense { .. } => None,
+            Target::Dense { .. } | Target::Progress => None,
         }
     }
 
     /// Returns true if both items read the same variable from the same shard.
     fn same_variable(&self, other: &Work) -> bool {
         let variable = |work: &Work| match work.target {
-            Target::Rows { table, .. } => (false, table),
-            Target::Dense { tensor, .. } => (true, tensor),
+            Target::Rows { table, .. } => Some((false, table)),
+            Target::Dense { tensor, .. } => Some((true, tensor)),
+            Target::Progress => None,
         };
         self.shard == other.shard && variable(self) == variable(other)
     }
@@ -94,6 +105,13 @@ pub(crate) struct Part {
     pub(crate) shard: ShardId,
     pub(crate) epoch: PrimaryEpoch,
     pub(crate) work: Vec<Work>,
+}
+
+impl Part {
+    /// Returns the work that reads variables.
+    fn reads(&self) -> &[Work] {
+        &self.work[..self.work.partition_point(|work| work.target != Target::Progress)]
+    }
 }
 
 /// The keys of a pull, partitioned by shard, with the tables of each pack next to each other.
@@ -230,7 +248,7 @@ impl Plan {
     /// Splits the work of a part into its packs, and the rest, which reads dense variables.
     fn packs<'a>(&'a self, part: &'a Part) -> (impl Iterator<Item = &'a [Work]>, &'a [Work]) {
         let count = part.work.partition_point(|work| work.rows().is_some());
-        let (rows, dense) = part.work.split_at(count);
+        let (rows, dense) = part.reads().split_at(count);
         let format = move |work: &Work| work.rows().map(|(table, _)| self.tables[table].format());
         (rows.chunk_by(move |one, next| format(one) == format(next)), dense)
     }
@@ -339,6 +357,7 @@ impl Plan {
                 Target::Dense { tensor, .. } => marks.extend(dense.map(|dense| {
                     u8::from(wanted.wants_slots(dense.tensors[tensor].layout.variable))
                 })),
+                Target::Progress => {}
             }
         }
         marks
@@ -353,7 +372,8 @@ impl Plan {
         dense: Option<&DenseCache>,
         wanted: &mut OptimizerState,
     ) -> Option<()> {
-        let reply = pulled.state.as_ref().filter(|reply| reply.steps.len() == part.work.len())?;
+        let reply =
+            pulled.state.as_ref().filter(|reply| reply.steps.len() == part.reads().len())?;
         let bytes = &mut &reply.floats[..];
         for (work, &steps) in part.work.iter().zip(&reply.steps) {
             let piece = |entries| StatePiece {
@@ -361,7 +381,6 @@ impl Plan {
                 entries,
                 sequence: reply.sequence,
                 steps,
-                clock: pulled.clock,
             };
             match work.target {
                 Target::Rows { table, start, end } => {
@@ -378,6 +397,7 @@ impl Plan {
                         state.receive(piece(block as usize..block as usize + 1), bytes)?;
                     }
                 }
+                Target::Progress => {}
             }
         }
         bytes.is_empty().then_some(())

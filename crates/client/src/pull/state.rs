@@ -49,8 +49,6 @@ pub struct StatePiece {
     pub sequence: u64,
     /// The number of updates that the shard had applied to the variable.
     pub steps: u64,
-    /// The shard's clock.
-    pub clock: u64,
 }
 
 impl VariableState {

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Lsn, ShardId, VariableId};
+use downpour_core::protocol::progress::JobProgress;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
 use crate::JobState;
 
 /// The shard positions at which a pull read its values.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PullPosition {
     /// For each shard read, the LSN up to which the values include every record (the minimum over
     /// several messages).
@@ -24,6 +25,8 @@ pub struct PullPosition {
     pub sequences: BTreeMap<ShardId, u64>,
     /// For each response of a shard, an LSN after which none of its values has changed.
     pub changes: Vec<(ShardId, Lsn)>,
+    /// The job's progress, if shard 0 was read. See [`crate::PullOptions::progress`].
+    pub progress: JobProgress,
 }
 
 /// Receives the sequence number of each part of a push, before that is sent. Clones share them.

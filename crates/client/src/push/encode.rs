@@ -12,6 +12,7 @@ use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::PushRate;
 use downpour_core::model::spec::{InvalidSpec, Shape, VariableSpec};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
+use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_proto::frame::vectored::OWN_BUFFER_BYTES;
 use downpour_proto::tensor::{KEY_BYTES, put_values};
 use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
@@ -199,7 +200,8 @@ impl<'a> Encoder<'a> {
                 size.total += total;
                 size.copied += copied;
             }
-            if size.total > 0 || batch.marked_shards.contains(shard) {
+            let counts = shard == CLOCK_SHARD && batch.trained.is_some();
+            if size.total > 0 || counts || batch.marked_shards.contains(shard) {
                 size.total += PART_BYTES;
             }
             check_part(shard, size.total)?;

@@ -27,7 +27,7 @@ use crate::Error;
 use crate::backoff::Backoff;
 use crate::control::state::Route;
 use crate::push::context::PullPosition;
-use crate::push::{PushOutcome, RolledBack};
+use crate::push::{PushBatch, PushOutcome, RolledBack};
 
 const WINDOW: usize = OUTCOME_WINDOW as usize / 2;
 const BACKOFF: Backoff =
@@ -47,6 +47,20 @@ pub(crate) struct OutPart {
     pub(crate) shard: ShardId,
     pub(crate) updates: Vec<v1::Update>,
     pub(crate) bytes: usize,
+}
+
+/// What the gradients of a push come from.
+#[derive(Debug, Default)]
+pub(crate) struct Coverage {
+    steps: Vec<v1::TaskStep>,
+    trained: Option<v1::StepProgress>,
+}
+
+impl Coverage {
+    pub(crate) fn of(batch: &PushBatch<'_>) -> Self {
+        let steps = batch.steps.iter().copied().map(Into::into).collect();
+        Self { steps, trained: batch.step_progress().map(Into::into) }
+    }
 }
 
 /// A request to send on `stream`, in order. If the stream does not exist yet, the caller opens it
@@ -147,7 +161,7 @@ struct Pending {
     view_version: u64,
     /// The pull that the gradients were computed from.
     read: Option<Arc<PullPosition>>,
-    steps: Vec<v1::TaskStep>,
+    coverage: Coverage,
     traceparent: Bytes,
     parts_left: usize,
     outcome: PushOutcome,
@@ -253,7 +267,7 @@ impl Outbox {
 
     /// Accepts a push that is not based on a pull.
     pub(crate) fn push(&mut self, clock: u64, view_version: u64, parts: Vec<OutPart>) -> PushId {
-        self.push_read(clock, view_version, None, Vec::new(), Bytes::new(), parts)
+        self.push_read(clock, view_version, None, Coverage::default(), Bytes::new(), parts)
     }
 
     /// Accepts a push and assigns each part the next sequence number of its shard.
@@ -262,7 +276,7 @@ impl Outbox {
         clock: u64,
         view_version: u64,
         read: Option<Arc<PullPosition>>,
-        steps: Vec<v1::TaskStep>,
+        coverage: Coverage,
         traceparent: Bytes,
         parts: Vec<OutPart>,
     ) -> PushId {
@@ -281,7 +295,7 @@ impl Outbox {
             clock,
             view_version,
             read,
-            steps,
+            coverage,
             traceparent,
             parts_left: parts.len(),
             outcome,
@@ -384,7 +398,8 @@ impl Outbox {
             incarnation: server.incarnation.0,
             view_version: pending.map_or(0, |pending| pending.view_version),
             clock: pending.map_or(0, |pending| pending.clock),
-            steps: pending.map(|pending| pending.steps.clone()).unwrap_or_default(),
+            steps: pending.map(|pending| pending.coverage.steps.clone()).unwrap_or_default(),
+            trained: pending.and_then(|pending| pending.coverage.trained),
             parts: Vec::new(),
             traceparent: pending.map(|pending| pending.traceparent.clone()).unwrap_or_default(),
         };

@@ -20,7 +20,7 @@ use crate::control::state::{JobState, Route};
 use crate::control::watch::JobWatch;
 use crate::error::retry_reason;
 use crate::push::context::{PullPosition, PushSequences};
-use crate::push::outbox::{Cause, OutPart, OutRequest, Outbox, PushId, Stall, StreamId};
+use crate::push::outbox::{Cause, Coverage, OutPart, OutRequest, Outbox, PushId, Stall, StreamId};
 use crate::push::{PushOutcome, RolledBack};
 use crate::transport::meter::Pushing;
 use crate::transport::servers::Servers;
@@ -49,7 +49,7 @@ pub(crate) struct Accepted {
     pub(crate) state: Arc<JobState>,
     pub(crate) read: Option<Arc<PullPosition>>,
     pub(crate) sequences: Option<PushSequences>,
-    pub(crate) steps: Vec<v1::TaskStep>,
+    pub(crate) coverage: Coverage,
     pub(crate) traceparent: Bytes,
     pub(crate) parts: Vec<OutPart>,
     /// The number of lanes that pulls use, so that a push is served by the thread that read its
@@ -212,7 +212,7 @@ impl Pusher {
                     clock,
                     view_version,
                     read,
-                    push.steps,
+                    push.coverage,
                     traceparent,
                     parts,
                 );

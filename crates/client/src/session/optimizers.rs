@@ -7,22 +7,20 @@ use downpour_core::id::ShardId;
 use downpour_core::model::item_set;
 use downpour_core::model::optimizer::ScheduleTime;
 use downpour_core::model::row_format::RowFormat;
-use downpour_core::model::spec::{Shape, Variable};
+use downpour_core::model::spec::Variable;
 use downpour_core::model::storage::Storage;
 use downpour_proto::v1;
 use tokio::time::timeout;
 
 use crate::session::Session;
-use crate::{Error, RejectionKind, TableRows};
+use crate::{Error, RejectionKind};
 
 /// Maximum number of attempts while others change the same variables.
 const ATTEMPTS_MAX: u32 = 10;
-/// Time allowed for reading the clock from the servers.
-const CLOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of keys that are pulled to read the clocks of the shards that they fall on.
-const CLOCK_KEYS: u64 = 64;
+/// Time allowed for reading the job's progress from the servers.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stands for the current time until a change turns out to need it.
-const UNKNOWN_TIME: ScheduleTime = ScheduleTime { clock: u64::MAX, epoch: 0.0 };
+const UNKNOWN_TIME: ScheduleTime = ScheduleTime { steps: u64::MAX, samples: 0, epoch: 0.0 };
 
 impl Session {
     /// Changes the optimizers or storage of any number of variables atomically, and returns each
@@ -77,8 +75,8 @@ impl Session {
         let (view, status, loads) = self.committed().await?;
         self.wait_for_version(view.version).await?;
         let mut changes = changes_at(&view, UNKNOWN_TIME, &change)?;
-        if changes.iter().any(|(_, new)| new.history.schedule_start.clock == UNKNOWN_TIME.clock) {
-            let now = self.now(&view, status.task_queue.clone().unwrap_or_default()).await;
+        if changes.iter().any(|(_, new)| new.history.schedule_start.steps == UNKNOWN_TIME.steps) {
+            let now = self.now(status.task_queue.clone().unwrap_or_default()).await;
             changes = changes_at(&view, now, &change)?;
         }
         check_memory(&changes, (&view, &status.reports), &loads)?;
@@ -94,35 +92,20 @@ impl Session {
         Ok((JobView::try_from(status.view.take().unwrap_or_default())?, status, loads))
     }
 
-    /// Returns the job's current time. The task queue knows only the clock of the last completed
-    /// task, so the servers are asked too, unless they are unavailable.
-    async fn now(&self, view: &JobView, task_queue: v1::TaskQueueView) -> ScheduleTime {
-        let served = timeout(CLOCK_TIMEOUT, self.shard_clock(view)).await;
-        let clock = task_queue.clock.max(served.ok().and_then(Result::ok).unwrap_or(0));
+    /// Returns the job's current time. While shard 0 is unavailable, the completed tasks stand in
+    /// for its progress.
+    async fn now(&self, task_queue: v1::TaskQueueView) -> ScheduleTime {
+        let (steps, samples) = match timeout(PROGRESS_TIMEOUT, self.job_progress()).await {
+            Ok(Ok(progress)) => (progress.steps, progress.samples),
+            _ => (task_queue.clock, task_queue.samples),
+        };
         let in_epoch = match task_queue.plan {
             Some(plan) if task_queue.epoch < plan.epochs => {
                 f64::from(task_queue.done) / f64::from(plan.tasks.max(1))
             }
             _ => 0.0,
         };
-        ScheduleTime { clock, epoch: task_queue.epoch as f64 + in_epoch }
-    }
-
-    /// Returns the highest clock of some of the job's shards.
-    async fn shard_clock(&self, view: &JobView) -> Result<u64, Error> {
-        let table = view.variables.iter().find_map(|variable| match &variable.spec.shape {
-            Shape::Table(table) => Some((variable.id, table.dim as usize)),
-            Shape::Dense(_) => None,
-        });
-        let position = if let Some((variable, dim)) = table {
-            let keys = Vec::from_iter(0..CLOCK_KEYS);
-            let values = &mut vec![0.0; keys.len() * dim];
-            self.pull(&mut [TableRows { variable, keys: &keys, values }], None).await?
-        } else {
-            let first = Vec::from_iter(view.variables.first().map(|variable| variable.id));
-            self.pull(&mut [], Some(&mut self.dense_cache(&first)?)).await?
-        };
-        Ok(position.clocks.into_values().max().unwrap_or(0))
+        ScheduleTime { steps, samples, epoch: task_queue.epoch as f64 + in_epoch }
     }
 }
 

@@ -21,6 +21,9 @@ pub struct OptimizerHistory {
     pub declared: Option<OptimizerSpec>,
     /// The point from which the schedule counts.
     pub schedule_start: ScheduleTime,
+    /// Whether that point is only the coordinators' estimate, for a variable that was added to a
+    /// trained model. The next declaration replaces it.
+    pub is_start_estimated: bool,
     /// The number of epochs of the run on the current data that restarted the schedule, or 0. Other
     /// workers of that run do not restart it again.
     pub restarted_for_epochs: u64,
@@ -53,6 +56,9 @@ impl Variable {
     /// Applies the settings in which `declared` differs from the previous declaration. Repeating a
     /// declaration therefore does not undo the changes that were made since.
     pub fn declare(&mut self, declared: OptimizerSpec, now: ScheduleTime) {
+        if std::mem::take(&mut self.history.is_start_estimated) {
+            self.history.schedule_start = now;
+        }
         let merged = match self.history.declared {
             Some(before) if before == declared => return,
             Some(before) => self.spec.optimizer.merged(&before, &declared),
@@ -142,26 +148,24 @@ impl Variable {
             changes.push("optimizer state reset".into());
         }
         changes.extend(self.spec.storage().changes(&later.spec.storage()));
-        let ScheduleTime { clock, epoch } = later.history.schedule_start;
+        let ScheduleTime { steps, epoch, .. } = later.history.schedule_start;
         let schedule = later.spec.optimizer.schedule;
         if self.history.schedule_start != later.history.schedule_start
             && schedule != Schedule::default()
         {
             changes.push(match schedule.counts_epochs() {
                 true => format!("schedule starts after {epoch:.2} epochs"),
-                false => format!("schedule starts at step {clock}"),
+                false => format!("schedule starts at step {steps}"),
             });
         }
         changes.join(", ")
     }
 
-    /// Returns the scalars for update number `step` of this variable on a shard, at the job's
-    /// `clock`.
+    /// Returns the scalars for update number `step` of this variable on a shard.
     #[must_use]
-    pub fn scalars(&self, step: u64, clock: u64, rate: PushRate) -> StepScalars {
+    pub fn scalars(&self, step: u64, rate: PushRate) -> StepScalars {
         let optimizer = &self.spec.optimizer;
-        let time =
-            ScheduleTime { clock, epoch: rate.epoch.into() }.since(self.history.schedule_start);
+        let time = rate.time().since(self.history.schedule_start);
         let scalars = optimizer.scalars(step, time);
         // Backups reject a record whose rate is not finite.
         let learning_rate = (scalars.learning_rate * rate.scale).clamp(f32::MIN, f32::MAX);
@@ -175,8 +179,7 @@ impl Variable {
         let time = now.since(self.history.schedule_start);
         let rate = |time: ScheduleTime| optimizer.learning_rate(time).abs();
         // The start of a very long warm-up is also close to 0.
-        let rising =
-            rate(ScheduleTime { clock: time.clock.saturating_add(1), ..time }) > rate(time);
+        let rising = rate(time.after(1, 1)) > rate(time);
         !rising && rate(time) <= optimizer.base_rate().abs() * DECAYED_FRACTION
     }
 }
@@ -253,8 +256,17 @@ mod tests {
     fn replaced_schedule_starts_now() {
         let mut item = variable(OptimizerSpec { schedule: Schedule::default(), ..cosine(1.0) });
         item.declare(cosine(1.0), 100.into());
-        let rate = |clock| item.scalars(1, clock, PushRate::default());
-        assert_eq!([90, 100, 110].map(|clock| rate(clock).learning_rate), [1.0, 1.0, 0.25]);
+        let rate = |steps| item.scalars(1, PushRate { steps, ..PushRate::default() });
+        assert_eq!([90, 100, 110].map(|steps| rate(steps).learning_rate), [1.0, 1.0, 0.25]);
+    }
+
+    #[test]
+    fn only_the_first_declaration_replaces_an_estimated_start() {
+        let mut item = variable(cosine(1.0));
+        item.history.is_start_estimated = true;
+        item.declare(cosine(1.0), 100.into());
+        item.declare(cosine(1.0), 200.into());
+        assert_eq!(item.history.schedule_start, 100.into());
     }
 
     #[test]

@@ -78,7 +78,7 @@ use row::{Gradient, Modified, Row, Unmodified};
 pub struct OptimizerSpec {
     /// The optimizer algorithm and its hyperparameters.
     pub rule: Rule,
-    /// The learning rate schedule, driven by the job's clock.
+    /// The learning rate schedule, driven by the job's progress.
     pub schedule: Schedule,
     /// Maximum Euclidean norm of a row's gradient, for tables. A larger gradient is scaled down to
     /// this norm before any other processing.

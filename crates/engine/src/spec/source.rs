@@ -47,7 +47,7 @@ fn check(
     let options =
         CheckOptions { allow_unlearnable: options.allow_unlearnable || is_stream, ..options };
     let check_labels = |batch: &Encoded| match options.labels {
-        LabelUse::SchemaLoss if !is_stream => Targets::new(schema, batch).map(drop),
+        LabelUse::SchemaLoss if !is_stream => Targets::new(schema, batch, 1.0).map(drop),
         _ => Ok(()),
     };
     let check = DataCheck::run(schema, options, |schema| source.open(schema), check_labels)?;

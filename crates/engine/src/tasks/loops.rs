@@ -1,12 +1,14 @@
 //! What the loops of one process share.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
+use downpour_core::protocol::progress::JobProgress;
 use parking_lot::Mutex;
 
-use super::{Ledger, Tasks};
-use crate::connection::{Connection, InFlight, InFlightGuard};
+use super::{KnownProgress, Ledger, Tasks};
+use crate::Result;
+use crate::connection::{Connection, InFlight, InFlightGuard, with_session_error};
 use crate::events::Events;
 
 /// The cumulative progress of this process's training loops.
@@ -32,6 +34,7 @@ pub(crate) struct Loops {
     active: InFlight,
     /// Where the last training loop ended.
     progress: Mutex<TrainProgress>,
+    known_progress: Arc<Mutex<KnownProgress>>,
 }
 
 impl Loops {
@@ -44,6 +47,7 @@ impl Loops {
             tasks: Mutex::default(),
             active: InFlight::default(),
             progress: Mutex::default(),
+            known_progress: Arc::default(),
         }
     }
 
@@ -84,6 +88,37 @@ impl Loops {
 
     pub(crate) fn set_progress(&self, progress: TrainProgress) {
         *self.progress.lock() = progress;
+    }
+
+    pub(crate) fn known_progress(&self) -> &Arc<Mutex<KnownProgress>> {
+        &self.known_progress
+    }
+
+    /// Returns the job's progress before the open step, or else after this process's pushes.
+    pub(crate) fn job_progress(&self) -> Result<JobProgress> {
+        let has_step = self.open_steps.load(Ordering::Relaxed) > 0;
+        if !has_step && !self.known_progress.lock().has_manual_step() {
+            self.read_job_progress()?;
+        }
+        Ok(self.known_progress.lock().job())
+    }
+
+    /// Waits for this process's pushes, and asks shard 0 for the progress. This also works after a
+    /// stop signal, because a program may report where it has stopped.
+    pub(crate) fn read_job_progress(&self) -> Result<()> {
+        self.connection.wait_for_pushes()?;
+        let cluster = self.connection.cluster();
+        let session = self.connection.session();
+        let read = Box::pin(async {
+            let progress = session.job_progress().await;
+            with_session_error(session, progress.map_err(crate::Error::from)).await
+        });
+        let progress = match cluster.stop().is_cancelled() {
+            true => cluster.block_on(read)??,
+            false => cluster.block_on_interruptible(read)?,
+        };
+        self.known_progress.lock().set(progress);
+        Ok(())
     }
 
     /// Returns true while a loop of this process must validate the model for the job.

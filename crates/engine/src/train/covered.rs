@@ -1,5 +1,6 @@
 //! Names the records of a push, so that shards can drop a repeat (docs/internals/protocol.md 7.13).
 
+use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::protocol::marks::{PUSH_STEPS_MAX, TaskStep};
 
 use crate::batch::BatchPlace;
@@ -12,6 +13,8 @@ pub(crate) struct Covered {
     /// Whether the push has several batches. Even shards without any of their keys must then mark
     /// them, so that the next worker can leave them out.
     pub(super) is_group: bool,
+    /// Whether the job's progress already has these batches, from before a fault.
+    pub(super) is_counted: bool,
 }
 
 impl Covered {
@@ -35,7 +38,10 @@ impl Covered {
             );
             return Self::default();
         }
-        Self { steps, is_group: batches.len() > 1 }
+        let shard = CLOCK_SHARD.0 as usize;
+        let is_applied = |batch: &BatchPlace| batch.applied_on.contains(&shard);
+        let is_counted = !batches.is_empty() && batches.iter().flatten().all(is_applied);
+        Self { steps, is_group: batches.len() > 1, is_counted }
     }
 }
 

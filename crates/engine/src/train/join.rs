@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use downpour_core::protocol::progress::JobProgress;
 use downpour_core::protocol::task_queue::order_id;
 use downpour_core::setting::Setting;
 use downpour_data::stream::Start;
@@ -145,6 +146,10 @@ impl TrainBuilder {
             },
             None => TaskSource::Dataset(dataset.as_ref()),
         };
+        let progress = match optimizers.has_schedules() && !self.job.stopping() {
+            true => self.job.loops().job_progress()?,
+            false => JobProgress::default(),
+        };
         let joined = Tasks::join(
             self.job.loops(),
             &self.read_options,
@@ -153,7 +158,7 @@ impl TrainBuilder {
             validation,
             |status, plan| {
                 let view = self.job.session().state().view.clone();
-                optimizers.check_join(view, status, plan, self.restart_schedule)
+                optimizers.check_join(view, status, plan, progress, self.restart_schedule)
             },
         );
         cluster.block_on(joined)?

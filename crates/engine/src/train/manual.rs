@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use downpour_client::{Clock, DenseCache, PullPosition, Ramp, Slot, StepInfo};
+use downpour_client::{Clock, DenseCache, PullOptions, PullPosition, Ramp, Slot, StepInfo};
 use downpour_core::id::VariableId;
 use downpour_features::Encoded;
 use downpour_node::trace::Span;
@@ -43,6 +43,8 @@ pub struct ManualLoop {
     pulled: Arc<PullPosition>,
     /// The span of the current step, from its first pull on.
     span: Option<Span>,
+    /// Keeps the job's progress as of that pull.
+    open_step: Option<Arc<()>>,
     /// When the caller last got control: after the previous step, or after this step's first pull.
     returned: SystemTime,
 }
@@ -68,6 +70,8 @@ impl Job {
     /// Fails if the cluster is unreachable.
     pub fn manual_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
         let (metrics, clock) = self.start_own_loop()?;
+        // The first step may have nothing to pull.
+        self.loops().read_job_progress()?;
         let takes_slots = self.asynchrony().lock().takes_slots();
         let ramp = async { takes_slots.then(|| Ramp::new(self.session(), 1)) };
         let ramp = self.cluster().block_on(ramp)?;
@@ -97,6 +101,7 @@ impl ManualLoop {
             dense: job.session().dense_cache(&dense)?,
             pulled: Arc::default(),
             span: None,
+            open_step: None,
             returned: SystemTime::now(),
         })
     }
@@ -114,7 +119,13 @@ impl ManualLoop {
         let rows = self.run(async |this| {
             this.start_step().await?;
             let options = this.context.pull_options(traceparent);
+            let options = PullOptions { progress: is_first, ..options };
             let (rows, pulled) = pull(&this.context.session, tables, None, options).await?;
+            if is_first {
+                let mut known = this.context.known_progress.lock();
+                known.set(pulled.progress);
+                this.open_step = Some(known.open_manual_step());
+            }
             this.pulled = Arc::new(pulled);
             this.context.keep_pulled(tables, &rows);
             Ok(rows)
@@ -126,8 +137,9 @@ impl ManualLoop {
     }
 
     /// Ends the step: pushes its gradients, waits until they take effect and the next step may
-    /// start, and pulls the [dense weights](ManualLoop::weights). `samples` is only logged. The
-    /// other arguments are those of [`Step::push`](super::Step::push).
+    /// start, and pulls the [dense weights](ManualLoop::weights). `samples` is added to the
+    /// [job's progress](Job::progress). The other arguments are those of
+    /// [`Step::push`](super::Step::push).
     ///
     /// # Errors
     /// Fails if the push or the pull fails. If the loss or a gradient is not finite, the loop's
@@ -155,6 +167,7 @@ impl ManualLoop {
         let span = self.span.take().unwrap_or_else(sample);
         span.past_child("compute", self.returned..SystemTime::now());
         let ended = self.end_step(&span, covered, samples, loss, table_gradients, dense_gradients);
+        drop(self.open_step.take());
         self.returned = SystemTime::now();
         span.check(ended)
     }
@@ -169,7 +182,7 @@ impl ManualLoop {
         dense_gradients: Vec<(VariableId, Vec<f32>)>,
     ) -> Result<()> {
         let grant = self.run(Self::start_step)?;
-        // Schedules follow the highest clock of any push, so a late joiner starts at the job's.
+        // Checkpoints follow the highest clock of any push, so a late joiner starts at the job's.
         if std::mem::take(&mut self.adopt_job_clock) {
             self.clock = self.clock.max(clock_after(&self.pulled));
             self.context.metrics.lock().set_start_clock(self.clock);
@@ -180,7 +193,8 @@ impl ManualLoop {
         match self.context.check(source, loss, table_gradients, dense_gradients)? {
             Some(push) => {
                 let span = Span::client(&span.traceparent(), "push");
-                span.check(self.send(&Push { covered, ..push }, &grant, &span))?;
+                let push = self.context.cover(push, covered, samples);
+                span.check(self.send(&push, &grant, &span))?;
             }
             None => span.fail(NOT_FINITE),
         }
@@ -194,7 +208,9 @@ impl ManualLoop {
             drop(waiting);
             let dense = Some(&mut this.dense);
             let options = this.context.pull_options(span.traceparent());
+            let options = PullOptions { progress: true, ..options };
             this.pulled = Arc::new(pull(&this.context.session, &[], dense, options).await?.1);
+            this.context.known_progress.lock().set(this.pulled.progress);
             Ok(())
         })
     }
@@ -214,6 +230,7 @@ impl ManualLoop {
         self.grant = None;
         self.slot = None;
         self.span = None;
+        drop(self.open_step.take());
         self.context.metrics.lock().write_due(&self.context.session, true)?;
         self.run(async |this| Ok(this.clocks.leave().await?))
     }

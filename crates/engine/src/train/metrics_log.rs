@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use downpour_client::{Progress, Session};
-use downpour_core::model::optimizer::ScheduleTime;
+use downpour_core::model::optimizer::{PushRate, ScheduleTime};
 use downpour_core::simd::instruction_set::InstructionSet;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -123,8 +123,8 @@ pub(crate) struct MetricsLogger {
     /// `None` if the logger is disabled.
     optimizers: Option<Optimizers>,
     events: Events,
-    /// The progress in epochs and the learning rate multipliers of the last step.
-    rate_inputs: (f32, LrScales),
+    /// The job's progress and the learning rate multipliers of the last step.
+    rate_inputs: (PushRate, LrScales),
     /// The number of steps so far, and how many of them did not change the model.
     idle_steps: (u64, u64),
     warned_of_idle_steps: bool,
@@ -328,17 +328,16 @@ impl MetricsLogger {
         }
     }
 
-    /// Records what the learning rates of the last step depend on, besides its clock.
-    pub(crate) fn set_rate_inputs(&mut self, epoch: f32, scales: &LrScales) {
-        self.rate_inputs = (epoch, scales.clone());
+    /// Records what the learning rates of the last step depend on.
+    pub(crate) fn set_rate_inputs(&mut self, rate: PushRate, scales: &LrScales) {
+        self.rate_inputs = (rate, scales.clone());
     }
 
     /// Warns once if the learning rates are 0 for a step that is about to be trained. The last 1%
     /// of a run is exempt, because a schedule that fits the run ends there.
-    pub(crate) fn warn_if_idle(&mut self, session: &Session, clock: u64, epoch: f32) {
+    pub(crate) fn warn_if_idle(&mut self, session: &Session, now: ScheduleTime) {
         let (steps, idle) = &mut self.idle_steps;
         *steps += 1;
-        let now = ScheduleTime { clock, epoch: epoch.into() };
         let Some(optimizers) = &self.optimizers else { return };
         let Some(problem) = optimizers.why_idle(&session.state().view, now) else { return };
         *idle += 1;
@@ -449,9 +448,9 @@ impl MetricsLogger {
             return Ok(());
         }
         let share = |count: u64| count as f64 / window.gradients.count.max(1) as f64;
-        let (clock, (epoch, scales)) = (self.clock.saturating_sub(1), &self.rate_inputs);
+        let (rate, scales) = &self.rate_inputs;
         let [lr_table, lr_dense] = self.optimizers.as_ref().map_or([0.0; 2], |optimizers| {
-            optimizers.learning_rates(&session.state().view, clock, *epoch, scales)
+            optimizers.learning_rates(&session.state().view, *rate, scales)
         });
         let line = MetricsLine {
             clock: self.clock,
@@ -479,7 +478,7 @@ impl MetricsLogger {
         };
         self.events.emit(&MetricEvent::Interval(Interval {
             clock: self.clock,
-            epoch: (*epoch > 0.0).then_some(f64::from(*epoch)),
+            epoch: (rate.epoch > 0.0).then_some(f64::from(rate.epoch)),
             loss: line.loss,
             lr_table,
             lr_dense,

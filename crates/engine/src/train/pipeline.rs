@@ -37,7 +37,9 @@ use downpour_client::{
     PushOutcome, PushTicket, Ramp, RowGradients, Session, SharedFloats, Slot, StepRound, WorkGuard,
 };
 use downpour_core::id::VariableId;
+use downpour_core::model::optimizer::PushRate;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_core::protocol::progress::JobProgress;
 use downpour_node::trace::Span;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
@@ -78,6 +80,10 @@ pub(crate) struct LoadedBatch {
     pub(crate) dense: Option<DenseCache>,
     /// `None` if the pull can miss no push of this worker.
     pub(crate) basis: Option<Basis>,
+    /// The job's progress at the time of the pull, in a training loop.
+    pub(crate) job_progress: JobProgress,
+    /// Whether the step contributes to a synchronous round.
+    pub(crate) is_in_round: bool,
     /// The start of the pull.
     pub(crate) started: Instant,
     /// How much earlier the pull could have started if the batch had been read.
@@ -142,6 +148,9 @@ pub(crate) struct Push {
     pub(crate) lr_scales: LrScales,
     /// Progress through the data before the step, in epochs.
     pub(crate) epoch: f32,
+    /// The job's progress before the step, and what the step adds to it.
+    pub(crate) progress: JobProgress,
+    pub(crate) trained: Option<JobProgress>,
     pub(crate) receipt: Arc<Receipt>,
 }
 
@@ -319,7 +328,8 @@ impl TrainPipeline {
                 let ramp = ramp.as_ref().filter(|_| round.is_none());
                 let slot = spare_slot.take().or_else(|| ramp.map(Ramp::request));
                 let permission = (grant.ahead, round, slot);
-                let wanted = (cache, basis, self.pull_options(span.traceparent()));
+                let options = self.pull_options(span.traceparent());
+                let wanted = (cache, basis, PullOptions { progress: !self.dense_once, ..options });
                 pulls.push_back(load(session, work, read_delay, permission, wanted, span));
                 continue;
             }
@@ -445,6 +455,12 @@ impl TrainPipeline {
 }
 
 impl Push {
+    /// Returns what the learning rates depend on, without the multiplier of any variable.
+    pub(super) fn rate(&self) -> PushRate {
+        let JobProgress { steps, samples, .. } = self.progress;
+        PushRate { scale: 1.0, epoch: self.epoch, steps, samples }
+    }
+
     fn without_gradients(&self) -> Self {
         Self { clock: self.clock, receipt: self.receipt.clone(), ..Self::default() }
     }
@@ -493,6 +509,8 @@ impl Push {
             missed_steps: self.missed_steps,
             lr_scales: self.lr_scales.clone(),
             epoch: self.epoch,
+            progress: self.progress,
+            trained: self.trained,
             traceparent: span.traceparent(),
         };
         span.int("downpour.rows", batch.rows.iter().map(|rows| rows.keys.len()).sum::<usize>());
@@ -552,6 +570,8 @@ async fn load(
     let is_replayed = state.as_ref().is_some_and(|state| !state.variables.is_empty());
     let options = PullOptions { state, ..options };
     let (rows, pulled) = span.check(pull(&session, &tables, dense.as_mut(), options).await)?;
+    let job_progress = pulled.progress;
+    let is_in_round = round.is_some();
     let pulled = Arc::new(pulled);
     let since = Instant::now();
     let step = OpenStep { pulled, is_replayed, number, batch, since, ahead, slot, round, span };
@@ -563,6 +583,8 @@ async fn load(
         rows,
         dense,
         basis,
+        job_progress,
+        is_in_round,
         started,
         read_delay,
         finished,

@@ -314,8 +314,8 @@ impl Missed<'_> {
     /// Returns the update that the piece's shard makes of this push, which is its latest step.
     fn update(&self, variable: &Variable, piece: &StatePiece) -> Update {
         let scale = self.push.lr_scales.get(&variable.id).copied().unwrap_or(1.0);
-        let rate = PushRate { scale, epoch: self.push.epoch };
-        let scalars = variable.scalars(piece.steps, piece.clock.max(self.push.clock), rate);
+        let rate = PushRate { scale, ..self.push.rate() };
+        let scalars = variable.scalars(piece.steps, rate);
         match variable.spec.shape {
             Shape::Table(_) => variable.spec.optimizer.update(&scalars),
             Shape::Dense(_) => {

@@ -1,14 +1,16 @@
 //! One step of a loop: parameter buffers in, gradient buffers out.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use downpour_client::{DenseCache, PullOptions, Session};
 use downpour_core::id::VariableId;
 use downpour_core::model::item_set;
+use downpour_core::model::optimizer::ScheduleTime;
+use downpour_core::protocol::progress::JobProgress;
 use downpour_data::RowOrder;
 use downpour_features::{Encoded, Objective, Pooling};
 use downpour_node::trace::Span;
@@ -27,6 +29,7 @@ use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, TableGradient};
 use crate::connection::InFlight;
 use crate::job::Job;
 use crate::spec::{Layout, TableHandle};
+use crate::tasks::KnownProgress;
 use crate::variables::{DenseVariable, Optimizers};
 use crate::{Error, NonFinite, Result};
 
@@ -50,6 +53,10 @@ pub struct Step {
     batch: Encoded,
     /// The size of the batch, which only the caller knows in a fed loop.
     pub(super) samples: u64,
+    /// The samples of all batches that the push covers. By default, those of its own.
+    pub(super) covered_samples: u64,
+    /// The result of [`Step::mean_weight`], which counts the weights once.
+    mean_weight: OnceLock<f64>,
     number: u64,
     epoch: u64,
     /// The progress through the data before this step, in epochs.
@@ -96,6 +103,7 @@ pub(crate) struct Context {
     pub(crate) replayer: Option<Mutex<PushReplayer>>,
     pub(super) asynchrony: Arc<Mutex<Asynchrony>>,
     pub(super) pulled_rows: Mutex<PulledRows>,
+    pub(super) known_progress: Arc<Mutex<KnownProgress>>,
     /// The time that the current step has waited for further rows.
     pub(super) lookup_time: Mutex<Duration>,
 }
@@ -130,6 +138,7 @@ impl Context {
             replayer: None,
             asynchrony: job.asynchrony().clone(),
             pulled_rows: Mutex::default(),
+            known_progress: job.loops().known_progress().clone(),
             lookup_time: Mutex::default(),
             trains: metrics.is_some(),
             compresses: metrics.is_some() && job.network().choose_compression(),
@@ -146,6 +155,25 @@ impl Context {
 
     pub(super) fn pull_options(&self, traceparent: Bytes) -> PullOptions<'static> {
         self.asynchrony.lock().pull_options(self.trains, self.compresses, traceparent)
+    }
+
+    /// Takes the job's progress from the pull of a step, and returns the time of that step.
+    pub(super) fn observe_progress(&self, loaded: &LoadedBatch) -> ScheduleTime {
+        let mut known = self.known_progress.lock();
+        if loaded.is_in_round {
+            // The last round may not have counted the step that this worker has pushed.
+            known.set(loaded.job_progress);
+        } else {
+            known.catch_up(loaded.job_progress);
+        }
+        let JobProgress { steps, samples, .. } = known.job();
+        ScheduleTime { steps, samples, epoch: loaded.prepared.progress.into() }
+    }
+
+    /// Completes a checked push with the batches that it covers, which have `samples` samples.
+    pub(super) fn cover(&self, push: Push, covered: Covered, samples: u64) -> Push {
+        let trained = Some(self.known_progress.lock().push(samples, covered.is_counted));
+        Push { covered, trained, ..push }
     }
 
     /// Remembers rows that the model reads, if their gradients will be stale.
@@ -186,6 +214,7 @@ impl Context {
         let lr_scales = self.optimizers.scales();
         let mut push =
             Push { clock: source.clock, lr_scales, epoch: source.progress, ..Push::default() };
+        push.progress = self.known_progress.lock().job();
         let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
         let mut not_finite = None;
         for TableGradient { table, keys, gradient } in table_gradients {
@@ -227,7 +256,7 @@ impl Context {
         }
         let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
         self.metrics.lock().step(&record);
-        self.metrics.lock().set_rate_inputs(push.epoch, &push.lr_scales);
+        self.metrics.lock().set_rate_inputs(push.rate(), &push.lr_scales);
         match not_finite {
             Some(name) => self.reject(source, &name, loss.unwrap_or(f64::NAN)).map(|()| None),
             None => Ok(Some(push)),
@@ -302,6 +331,8 @@ impl Step {
             layout,
             batch,
             samples,
+            covered_samples: samples,
+            mean_weight: OnceLock::new(),
             number,
             epoch,
             progress,
@@ -352,6 +383,21 @@ impl Step {
     #[must_use]
     pub fn batch(&self) -> &Encoded {
         &self.batch
+    }
+
+    /// Returns the divisor for the batch's sample weights, as [`Job::mean_weight`] does. It is 1
+    /// without weights, and in an evaluation.
+    #[must_use]
+    pub fn mean_weight(&self) -> f64 {
+        let context = self.context();
+        let weights = &self.batch.weights;
+        if weights.is_empty() || !context.trains {
+            return 1.0;
+        }
+        *self.mean_weight.get_or_init(|| {
+            let is_in_round = context.session.state().view.consistency.backup_workers().is_some();
+            context.known_progress.lock().add_weights(weights, is_in_round)
+        })
     }
 
     /// Returns the tables and features of the batch.
@@ -434,7 +480,10 @@ impl Step {
         }
         let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients);
         match self.guard.span.check(push)? {
-            Some(push) => self.guard.push(Push { covered: self.covered, held: self.held, ..push }),
+            Some(push) => {
+                let push = context.cover(push, self.covered, self.covered_samples);
+                self.guard.push(Push { held: self.held, ..push });
+            }
             None => self.guard.span.fail(NOT_FINITE),
         }
         Ok(())

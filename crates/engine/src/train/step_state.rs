@@ -188,8 +188,9 @@ pub struct StepState {
     /// The loader's current step, until it is pushed.
     step: Option<Step>,
     backlog: Backlog,
-    /// The places of the batches that the program has got and no push has covered, oldest first.
-    places: VecDeque<Option<BatchPlace>>,
+    /// The places and sizes of the batches that the program has got and no push has covered, oldest
+    /// first.
+    places: VecDeque<(Option<BatchPlace>, u64)>,
     /// The tasks of the latest training loader, until its untrained batches are returned.
     tasks: Option<Arc<Tasks>>,
     /// The loop for steps outside a loader, once there has been one.
@@ -266,7 +267,7 @@ impl StepState {
         match next_unapplied(steps)? {
             Some(Event::Step(mut step)) => {
                 self.backlog.deliver();
-                self.places.push_back(step.place.clone());
+                self.places.push_back((step.place.clone(), step.samples));
                 let parameters = self.load(&mut step);
                 let checks_lookups = self.backlog.checks_lookups();
                 let is_next = self.backlog.is_latest_next();
@@ -588,7 +589,9 @@ impl StepState {
         }
         self.observe(computation);
         let coverage = self.backlog.push().inspect_err(|_| self.return_untrained())?;
-        let covered = self.take_covered();
+        let (covered, known_samples) = self.take_covered();
+        // Only the program knows the size of its own batches.
+        let samples = if known_samples > 0 { known_samples } else { samples };
         if covered.is_group || coverage.held > 0 {
             self.warn_of_backup_workers();
         }
@@ -604,6 +607,7 @@ impl StepState {
             }
             step.held = coverage.held;
             step.covered = covered;
+            step.covered_samples = samples;
             return step.push(loss, tables, dense).map(|()| None);
         }
         let ids = self.dense.clone();
@@ -627,14 +631,14 @@ impl StepState {
         }
     }
 
-    /// Names the batches that the backlog has just counted as pushed.
-    fn take_covered(&mut self) -> Covered {
+    /// Names the batches that the backlog has just counted as pushed, and returns their samples.
+    fn take_covered(&mut self) -> (Covered, u64) {
         if self.backlog.is_idle() {
             // They have returned to the job, and the gradients may be those of any other data.
             self.places.clear();
         }
         let count = self.places.len().saturating_sub(self.backlog.delivered());
-        let places = Vec::from_iter(self.places.drain(..count));
+        let (places, sizes): (Vec<_>, Vec<u64>) = self.places.drain(..count).unzip();
         let repeated = repeated_batches(&places);
         if repeated > 0 {
             tracing::warn!(
@@ -643,7 +647,7 @@ impl StepState {
                  them with other batches; no record is lost"
             );
         }
-        Covered::new(&places)
+        (Covered::new(&places), sizes.iter().sum())
     }
 
     fn manual(&mut self) -> Result<&mut ManualLoop> {

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::VariableId;
 use downpour_core::model::history::describe_changes;
-use downpour_core::model::optimizer::{OptimizerSpec, PushRate, ScheduleTime};
+use downpour_core::model::optimizer::{OptimizerSpec, PushRate, Schedule, ScheduleTime};
 use downpour_core::model::pattern;
 use downpour_core::model::spec::{InvalidSpec, Shape, Variable};
 use downpour_core::model::storage::Storage;
+use downpour_core::protocol::progress::JobProgress;
 use downpour_core::protocol::task_queue::Plan;
 use downpour_core::setting::Setting;
 use downpour_proto::v1;
@@ -86,10 +87,17 @@ impl Optimizers {
             return Ok(());
         }
         Err(Error::usage(format!(
-            "the learning rate schedule counts epochs, but {what} has none; give {} and {} in steps",
+            "the learning rate schedule counts epochs, but {what} has none; give {} and {} in \
+             steps or samples",
             Setting::Named("warm_up"),
             Setting::Named("lr_steps")
         )))
+    }
+
+    /// Returns true if a variable of the job has a schedule, which depends on the job's progress.
+    pub(crate) fn has_schedules(&self) -> bool {
+        let state = self.connection.session().state();
+        state.view.variables.iter().any(|one| one.spec.optimizer.schedule != Schedule::default())
     }
 
     /// Returns the multipliers that are in force.
@@ -159,7 +167,7 @@ impl Optimizers {
             Some(format!(
                 "the learning rate of {every} variable has decayed to 0 by step {}, so training \
                  does not change the model; {}",
-                now.clock,
+                now.steps,
                 restart_hint(job)
             ))
         })
@@ -177,7 +185,7 @@ impl Optimizers {
         Err(Error::usage(format!(
             "the learning rate schedule of the previous data is almost over at step {}, so \
              training on the new data would hardly change the model; {}",
-            now.clock,
+            now.steps,
             restart_hint(&view.spec.name)
         )))
     }
@@ -200,6 +208,7 @@ impl Optimizers {
         mut view: JobView,
         status: &v1::JobStatus,
         plan: &Plan,
+        progress: JobProgress,
         restart_schedule: bool,
     ) -> Result<()> {
         // The variables of the status match its task queue, and may be newer than those of `view`.
@@ -209,7 +218,7 @@ impl Optimizers {
         let queue = status.task_queue.clone().unwrap_or_default();
         let stopped = queue.validation.as_ref().is_some_and(|validation| validation.stopped);
         let known = queue.plan.and_then(|known| Plan::try_from(known).ok());
-        let mut now = ScheduleTime::from(queue.clock);
+        let mut now = ScheduleTime::default().after(progress.steps, progress.samples);
         let mut epochs = plan.epochs;
         let known = known.filter(|known| known.differences(plan).is_empty());
         let is_new_data = known.is_none();
@@ -241,14 +250,13 @@ impl Optimizers {
     pub(crate) fn learning_rates(
         &self,
         view: &JobView,
-        clock: u64,
-        epoch: f32,
+        rate: PushRate,
         scales: &LrScales,
     ) -> [f32; 2] {
         let mut highest = [0f32; 2];
         for variable in self.trained(view).into_iter().filter(|one| !one.spec.optimizer.frozen) {
-            let rate = PushRate { scale: scales.get(&variable.id).copied().unwrap_or(1.0), epoch };
-            let rate = variable.scalars(1, clock, rate).learning_rate;
+            let rate = PushRate { scale: scales.get(&variable.id).copied().unwrap_or(1.0), ..rate };
+            let rate = variable.scalars(1, rate).learning_rate;
             let kind = usize::from(matches!(variable.spec.shape, Shape::Dense(_)));
             highest[kind] = highest[kind].max(rate);
         }
@@ -266,7 +274,7 @@ impl Optimizers {
     /// # Errors
     /// Fails if `scale` is negative or not finite, or if no variable matches.
     pub fn set_lr_scale(&self, variables: &str, scale: f32) -> Result<()> {
-        let valid = PushRate { scale, epoch: 0.0 }.validate();
+        let valid = PushRate { scale, ..PushRate::default() }.validate();
         valid.map_err(|invalid| Error::usage(InvalidSpec::from(invalid).to_string()))?;
         let selected = self.select(variables)?;
         self.state.lock().scales.extend(selected.into_iter().map(|id| (id, scale)));
@@ -501,9 +509,8 @@ pub fn why_untrainable(
 /// Returns true if at most 1/16 of a schedule remains before it reaches 0. A cosine schedule is
 /// then at about 1% of its base rate.
 fn is_about_to_end(variable: &Variable, now: ScheduleTime) -> bool {
-    let elapsed = now.since(variable.history.schedule_start).clock;
-    let clock = now.clock.saturating_add(elapsed.div_ceil(15));
-    variable.has_decayed(ScheduleTime { clock, ..now })
+    let elapsed = now.since(variable.history.schedule_start);
+    variable.has_decayed(now.after(elapsed.steps.div_ceil(15), elapsed.samples.div_ceil(15)))
 }
 
 fn restart_hint(job: &str) -> String {

@@ -17,6 +17,7 @@ impl ShardState {
     pub fn encode(&self, sink: &mut impl FnMut(u64)) {
         sink(self.last().0);
         sink(self.clock);
+        self.progress.words().into_iter().for_each(&mut *sink);
         sink(self.rollback_epoch.0);
         // The metadata is small, and its `Debug` output lists every field in a fixed order.
         let metadata = format!("{:?} {:?} {:?}", self.dedup_table, self.lineage, self.clock_table);
@@ -55,6 +56,7 @@ impl ShardState {
         let mut sink = |word: u64| digest = mix(digest, word);
         sink(self.last().0);
         sink(self.clock);
+        self.progress.words().into_iter().for_each(&mut sink);
         sink(self.rollback_epoch.0);
         for (session, session_state) in self.dedup_table.after(SessionId(0)) {
             let words = [

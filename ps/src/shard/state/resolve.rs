@@ -13,8 +13,8 @@ use crate::storage::record::{Change, List, Push, ReadVersion, Run, Update};
 use crate::storage::table::{Admission, Table};
 
 /// Maximum advance of the shard's clock per push. A shard that has been idle for longer catches up
-/// over several pushes, and a push with an implausible clock cannot run every learning rate
-/// schedule to its end.
+/// over several pushes, and a push with an implausible clock cannot make all later ones look
+/// stale.
 const CLOCK_JUMP_MAX: u64 = 1 << 16;
 
 /// How far a shard advanced between the pull that a gradient was computed from and its push.
@@ -58,7 +58,6 @@ impl ShardState {
             return rejected(push, reason, variable);
         }
         push.clock = push.clock.min(self.clock.saturating_add(CLOCK_JUMP_MAX));
-        let clock = self.clock.max(push.clock);
         let frozen = push.lists().filter(|&list| self.is_ignored(list));
         let frozen = frozen.map(|list| (list.variable(), Vec::from_iter(0..list.keys.len())));
         let frozen = BTreeMap::from_iter(frozen);
@@ -69,7 +68,7 @@ impl ShardState {
         for update in &mut push.updates {
             // A contribution takes its optimizer step when the round ends.
             if !matches!(update.change, Change::Contribution { .. } | Change::Assignment(_)) {
-                self.resolve_steps(update, clock);
+                self.resolve_steps(update);
             }
         }
         if self.has_bounded_table {
@@ -100,7 +99,7 @@ impl ShardState {
     }
 
     /// Gives each variable of a valid update its step count and scalars.
-    fn resolve_steps(&self, update: &mut Update, clock: u64) {
+    fn resolve_steps(&self, update: &mut Update) {
         let mut previous: Option<(&Variable, Run)> = None;
         for run in &mut update.runs {
             let Some(state) = self.variable(run.variable) else { continue };
@@ -116,7 +115,7 @@ impl ShardState {
                 run.scalars = other_run.scalars;
                 continue;
             }
-            let scalars = variable.scalars(run.step, clock, update.rate);
+            let scalars = variable.scalars(run.step, update.rate);
             run.scalars = StepScalars {
                 // This turns -0 into 0, which is what the backups would receive.
                 learning_rate: scalars.learning_rate + 0.0,

@@ -6,6 +6,7 @@ use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::{Rule, StepScalars};
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
+use downpour_core::protocol::progress::{JobProgress, StepProgress};
 use downpour_proto::Invalid;
 use downpour_proto::convert::validate::UPDATES_MAX;
 use downpour_proto::tensor::Keys;
@@ -105,7 +106,7 @@ impl ShardState {
             let variable = self.variable(id).filter(|_| !self.is_frozen(id))?;
             let step = variable.steps.saturating_add(1);
             let rate = self.contributions.rate(&round, id);
-            let scalars = variable.variable.scalars(step, self.clock, rate);
+            let scalars = variable.variable.scalars(step, rate);
             Some(RoundStep { variable: id, step, scalars })
         };
         Some(EndRound { steps: variables.into_iter().filter_map(step).collect(), round })
@@ -137,9 +138,22 @@ impl ShardState {
         if marks.is_repeat(&push.steps) {
             push.steps.clear();
             push.updates.clear();
-        } else if push.updates.iter().any(contributes) && marks.is_asynchronous_repeat(&push.steps)
-        {
+            push.trained = None;
+        } else if push.round().is_some() && marks.is_asynchronous_repeat(&push.steps) {
             push.updates.retain(contributes);
+        }
+    }
+
+    /// Adds the progress of a push that was applied, or keeps it until the push's round ends.
+    pub(super) fn count_progress(&mut self, push: &Push) {
+        let Some(StepProgress { added, round }) = push.trained else { return };
+        let Some(round) = round else {
+            self.progress = self.progress.plus(added);
+            return;
+        };
+        let is_open = round > self.clock_table.last_round().number;
+        if is_open && self.contributions.set_trained(push.session, round, added) {
+            self.recount_reserved_bytes();
         }
     }
 
@@ -147,7 +161,7 @@ impl ShardState {
     /// counts it, so its steps wait with it.
     pub(super) fn mark_steps(&mut self, push: &Push) {
         let marks = &mut self.dedup_table.marks;
-        let round = push.updates.iter().find_map(Update::round);
+        let round = push.round();
         let is_late = push.rejection.is_some_and(|own| own.reason == RejectionReason::RoundOver);
         if round.is_none() && !is_late {
             return push.steps.iter().for_each(|step| marks.record(step));
@@ -220,6 +234,7 @@ impl ShardState {
             variable.report(&mut applied);
         }
         contributions.steps(round).for_each(|step| self.dedup_table.marks.record(step));
+        self.progress = contributions.trained(round).fold(self.progress, JobProgress::plus);
         self.contributions = contributions;
         self.contributions.end_round(round.number, self.dedup_table.closed());
         self.recount_reserved_bytes();

@@ -41,8 +41,13 @@ fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Opti
     let gradients = gradient.to_le_bytes().to_vec().into();
     let update = v1::RowGradients { keys, gradients };
     let body = Some(v1::update::Body::Rows(update));
-    let update =
-        Update::unresolved(v1::Update { variable: 1, body, ..Default::default() }).expect("a body");
+    let update = Update::unresolved(v1::Update {
+        variable: 1,
+        body,
+        job_steps: clock,
+        ..Default::default()
+    })
+    .expect("a body");
     let push = Push {
         session,
         sequence,
@@ -50,6 +55,7 @@ fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Opti
         rejection: None,
         updates: vec![update],
         steps: Vec::new(),
+        trained: None,
     };
     let (push, _) = state.resolve(push, u64::MAX);
     let learning_rate = push.updates.first().map(|update| update.runs[0].scalars.learning_rate);
@@ -58,17 +64,13 @@ fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Opti
 }
 
 #[test]
-fn learning_rate_follows_the_highest_clock_seen() {
+fn learning_rate_follows_the_progress_of_the_push() {
     let mut state = halving();
     assert_eq!(push(&mut state, 1, 9, 1.0), Some(1.0));
-    assert_eq!(push(&mut state, 1, 10, 1.0), Some(0.5), "the push's own clock counts");
-    assert_eq!(push(&mut state, 2, 0, 1.0), Some(0.5), "a late joiner uses the shard's clock");
+    assert_eq!(push(&mut state, 1, 10, 1.0), Some(0.5));
     assert_eq!(push(&mut state, 2, 1_000, f32::NAN), None);
-    assert_eq!(
-        push(&mut state, 2, 20, 1.0),
-        Some(0.25),
-        "a rejected push does not advance the clock"
-    );
+    assert_eq!(state.clock(), 10, "a rejected push does not advance the clock");
+    assert_eq!(push(&mut state, 2, 20, 1.0), Some(0.25));
 }
 
 #[test]
@@ -76,7 +78,7 @@ fn clock_advance_per_push_is_bounded() {
     let mut state = halving();
     push(&mut state, 1, 7, 1.0);
     push(&mut state, 2, 1 << 56, 1.0);
-    assert_eq!(state.clock(), 7 + (1 << 16), "an implausible clock does not end every schedule");
+    assert_eq!(state.clock(), 7 + (1 << 16), "an implausible clock is cut");
     push(&mut state, 1, 8, 1.0);
     push(&mut state, 1, 80_000, 1.0);
     assert_eq!(state.clock(), 80_000, "a shard that was idle for long catches up");
@@ -132,6 +134,7 @@ fn compressed_gradients_are_checked_and_add_up_exactly() {
             rejection: None,
             updates,
             steps: Vec::new(),
+            trained: None,
         }
     };
     for (sequence, gradient) in [(1, [1.0, 0.0]), (2, [0.0, 1.0 / 512.0])] {
@@ -184,6 +187,7 @@ fn key_of_another_shard_is_neither_read_nor_written() {
             rejection: None,
             updates,
             steps: Vec::new(),
+            trained: None,
         }
     };
     log(&mut state, Body::Push(push(1, &[own])));
@@ -275,6 +279,7 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
                 rejection: None,
                 updates,
                 steps: Vec::new(),
+                trained: None,
             };
             let (push, _) = state.resolve(push, u64::MAX);
             assert_eq!(push.rejection, None);

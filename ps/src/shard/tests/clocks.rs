@@ -6,6 +6,7 @@ use downpour_core::hash::{mix64, salt};
 use downpour_core::protocol::clocks::Round;
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_core::protocol::marks::TaskStep;
+use downpour_core::protocol::progress::{JobProgress, StepProgress};
 use downpour_core::routing::shard_of;
 use proptest::prelude::*;
 
@@ -182,6 +183,31 @@ fn mode_change_applies_to_all_from_a_clock_not_yet_reached() {
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
     let mut pair = fail_over(pair);
     assert_eq!(selected(status_after(&mut pair[0], 2, 3, false)), (3, Consistency::all(SYNC)));
+}
+
+#[test]
+fn progress_counts_each_step_once_and_with_its_round() {
+    let mut pair = pair(0, &Consistency::all(SYNC));
+    let train = |shard: &mut Shard, session, task, samples, round| {
+        let steps = vec![TaskStep { run: 1, task, rows: 8, floor: 0 }];
+        let trained = Some(StepProgress { added: JobProgress::of_step(samples), round });
+        ticket(push(shard, Push { steps, trained, ..push_of(SessionId(session), 1, Vec::new()) }));
+    };
+    train(&mut pair[0], 3, 0, 1, None);
+    // The same records again, as after a fault.
+    train(&mut pair[0], 4, 0, 1, None);
+    (1..=2).for_each(|session| assert!(status_after(&mut pair[0], session, 0, false).may_start));
+    train(&mut pair[0], 1, 1, 10, Some(1));
+    train(&mut pair[0], 2, 2, 100, Some(1));
+    assert_eq!(pair[0].state().progress().samples, 1);
+    assert_eq!(snapshot_state(&mut pair[0]).digest(), pair[0].state().digest());
+    status_after(&mut pair[0], 1, 1, true);
+    status_after(&mut pair[0], 2, 1, true);
+    // This one is late.
+    train(&mut pair[0], 5, 3, 1000, Some(1));
+    sync(&mut pair);
+    let expected = JobProgress { samples: 111, steps: 3, ..JobProgress::default() };
+    assert_eq!([pair[0].state().progress(), pair[1].state().progress()], [expected; 2]);
 }
 
 #[test]
@@ -430,6 +456,7 @@ fn snapshot_taken_mid_round_ends_the_round_identically() {
                 body: Some((&rows(COUNTS, 1, &[key], 1.0).change).into()),
                 ..Default::default()
             }],
+            trained: None,
         };
         change(&mut one);
         let identity = primary.state().identity();

@@ -210,7 +210,15 @@ pub(crate) fn context(epoch: PrimaryEpoch, view_version: u64) -> PushContext {
 }
 
 pub(crate) fn push_of(session: SessionId, sequence: u64, updates: Vec<Update>) -> Push {
-    Push { session, sequence, clock: sequence, rejection: None, updates, steps: Vec::new() }
+    Push {
+        session,
+        sequence,
+        clock: sequence,
+        rejection: None,
+        updates,
+        steps: Vec::new(),
+        trained: None,
+    }
 }
 
 /// Returns push `sequence` of [`SESSION`], which increments the count of each of `keys`.

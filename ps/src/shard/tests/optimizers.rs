@@ -95,8 +95,10 @@ fn only_a_reset_closes_open_snapshots() {
 #[test]
 fn scale_applies_to_one_push_and_a_round_uses_the_mean() {
     let [mut shard] = cluster();
-    let scaled =
-        |scale| Update { rate: PushRate { scale, epoch: 0.0 }, ..rows(COUNTS, 1, &[5], 1.0) };
+    let scaled = |scale| Update {
+        rate: PushRate { scale, ..PushRate::default() },
+        ..rows(COUNTS, 1, &[5], 1.0)
+    };
     ticket(push(&mut shard, push_of(SESSION, 1, vec![scaled(0.25)])));
     ticket(push(&mut shard, counting(2, &[5])));
     assert_eq!(count(&shard, 5), 1.25);

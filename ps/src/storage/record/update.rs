@@ -89,6 +89,12 @@ impl<'a> List<'a> {
 }
 
 impl Push {
+    /// Returns the round that the push contributes to, with gradients or only with its progress.
+    pub(crate) fn round(&self) -> Option<u64> {
+        let of_progress = self.trained.and_then(|trained| trained.round);
+        self.updates.iter().find_map(Update::round).or(of_progress)
+    }
+
     /// Iterates over the variables of all updates.
     pub(crate) fn variables(&self) -> impl Iterator<Item = VariableId> {
         self.updates.iter().flat_map(|update| &update.runs).map(|run| run.variable)

@@ -79,6 +79,7 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
         rollback_epoch: 0,
         clock_table: None,
         marks: Vec::new(),
+        progress: None,
     };
     let sessions = (5..305).map(|session| v1::SnapshotSession {
         session,

@@ -623,7 +623,8 @@ fn part_carries_its_read_position_also_when_resent() {
         ..PullPosition::default()
     };
     let parts = (0..2).map(|shard| part(ShardId(shard), 1, 1)).collect();
-    let push = outbox.push_read(7, 1, Some(Arc::new(read)), Vec::new(), Bytes::new(), parts);
+    let push =
+        outbox.push_read(7, 1, Some(Arc::new(read)), Default::default(), Bytes::new(), parts);
     let named = |sends: &[OutRequest]| {
         let parts = sends.iter().flat_map(|send| &send.request.parts);
         parts.map(|part| (part.shard, part.read)).collect::<Vec<_>>()

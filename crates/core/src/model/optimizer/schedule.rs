@@ -1,4 +1,4 @@
-//! Learning rate schedules, driven by the job's clock or by its progress through the data.
+//! Learning rate schedules, driven by the job's progress.
 
 use std::f64::consts::PI;
 use std::fmt;
@@ -7,13 +7,13 @@ use std::str::FromStr;
 use super::{power, require_non_negative};
 use crate::model::parameter::{InvalidParameter, require};
 
-/// The fraction of the learning rate with which a warm-up in epochs starts.
+/// The fraction of the learning rate with which a warm-up in samples or epochs starts.
 const WARM_UP_FRACTION_MIN: f64 = 1e-3;
 
 /// A learning rate schedule: a linear warm-up followed by a decay.
 ///
-/// The clock is the number of steps that the most advanced session has finished, as far as the
-/// shard knows (docs/internals/protocol.md 2.7). Only the primary evaluates the schedule, once per
+/// Its time is the progress of all workers together, which each push brings with it
+/// (docs/internals/protocol.md 2.7). Only the primary evaluates the schedule, once per
 /// update, and it writes the result into the log record. The schedule may therefore use powers and
 /// cosines, which applying a record may not.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -26,11 +26,13 @@ pub struct Schedule {
     pub then: LrDecay,
 }
 
-/// The length of a part of a schedule, written as `1000`, `1000steps` or `0.5epochs`.
+/// The length of a part of a schedule, such as `1000`, `1000steps`, `9000samples` or `0.5epochs`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Length {
-    /// Steps of the fastest worker.
+    /// Optimizer steps of all workers together.
     Steps(u64),
+    /// Samples of all workers together.
+    Samples(u64),
     /// Passes of all workers together over the current data.
     Epochs(f64),
 }
@@ -38,8 +40,10 @@ pub enum Length {
 /// A point in a job's training, or the time since such a point.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ScheduleTime {
-    /// Steps of the fastest worker.
-    pub clock: u64,
+    /// Optimizer steps of all workers together.
+    pub steps: u64,
+    /// The samples of those steps.
+    pub samples: u64,
     /// Progress through the current data, in epochs.
     pub epoch: f64,
 }
@@ -118,14 +122,15 @@ impl Schedule {
         let base = f64::from(base);
         let mut time = time.into();
         match self.warm_up {
-            Length::Steps(steps) if time.clock < steps => {
-                return (base * (time.clock + 1) as f64 / steps as f64) as f32;
+            Length::Steps(steps) if time.steps < steps => {
+                return (base * (time.steps + 1) as f64 / steps as f64) as f32;
             }
-            Length::Epochs(epochs) if time.epoch < epochs => {
-                return (base * (time.epoch / epochs).max(WARM_UP_FRACTION_MIN)) as f32;
+            Length::Steps(steps) => time.steps -= steps,
+            length if length.multiples_in(time) < 1.0 => {
+                return (base * length.multiples_in(time).max(WARM_UP_FRACTION_MIN)) as f32;
             }
-            Length::Steps(steps) => time.clock -= steps,
-            Length::Epochs(epochs) => time.epoch -= epochs,
+            Length::Samples(samples) => time.samples = time.samples.saturating_sub(samples),
+            Length::Epochs(epochs) => time.epoch = (time.epoch - epochs).max(0.0),
         }
         let rate = match self.then {
             LrDecay::Constant => base,
@@ -169,7 +174,7 @@ impl fmt::Display for LrDecay {
 impl Length {
     fn value(self) -> f64 {
         match self {
-            Length::Steps(steps) => steps as f64,
+            Length::Steps(count) | Length::Samples(count) => count as f64,
             Length::Epochs(epochs) => epochs,
         }
     }
@@ -177,7 +182,8 @@ impl Length {
     /// Returns how many times this length fits into `time`, including a fraction.
     fn multiples_in(self, time: ScheduleTime) -> f64 {
         match self {
-            Length::Steps(steps) => time.clock as f64 / steps.max(1) as f64,
+            Length::Steps(steps) => time.steps as f64 / steps.max(1) as f64,
+            Length::Samples(samples) => time.samples as f64 / samples.max(1) as f64,
             Length::Epochs(epochs) => time.epoch / epochs,
         }
     }
@@ -206,11 +212,16 @@ impl FromStr for Length {
             Some(epochs) => {
                 epochs.ok().filter(|epochs| epochs.is_finite() && *epochs > 0.0).map(Length::Epochs)
             }
-            None => number("step").unwrap_or(text).parse().ok().map(Length::Steps),
+            None => match number("sample").map(str::parse::<u64>) {
+                Some(Ok(0)) => Some(Length::Steps(0)),
+                Some(samples) => samples.ok().map(Length::Samples),
+                None => number("step").unwrap_or(text).parse().ok().map(Length::Steps),
+            },
         };
         length.ok_or_else(|| {
             format!(
-                "invalid length {text:?}; use a value like 2000, 2000steps, 5epochs or 0.5epochs"
+                "invalid length {text:?}; use a value like 2000, 2000steps, 9000samples, 5epochs \
+                 or 0.5epochs"
             )
         })
     }
@@ -220,6 +231,7 @@ impl fmt::Display for Length {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Length::Steps(steps) => write!(f, "{steps} steps"),
+            Length::Samples(samples) => write!(f, "{samples} samples"),
             Length::Epochs(epochs) => write!(f, "{epochs} epochs"),
         }
     }
@@ -229,14 +241,27 @@ impl ScheduleTime {
     /// Returns the time since `start`, or 0 in each unit in which `start` is later.
     #[must_use]
     pub fn since(self, start: ScheduleTime) -> ScheduleTime {
-        let clock = self.clock.saturating_sub(start.clock);
-        ScheduleTime { clock, epoch: (self.epoch - start.epoch).max(0.0) }
+        ScheduleTime {
+            steps: self.steps.saturating_sub(start.steps),
+            samples: self.samples.saturating_sub(start.samples),
+            epoch: (self.epoch - start.epoch).max(0.0),
+        }
+    }
+
+    /// Returns the time after further steps and samples.
+    #[must_use]
+    pub fn after(self, steps: u64, samples: u64) -> ScheduleTime {
+        ScheduleTime {
+            steps: self.steps.saturating_add(steps),
+            samples: self.samples.saturating_add(samples),
+            epoch: self.epoch,
+        }
     }
 }
 
 impl From<u64> for ScheduleTime {
-    fn from(clock: u64) -> Self {
-        ScheduleTime { clock, epoch: 0.0 }
+    fn from(steps: u64) -> Self {
+        ScheduleTime { steps, samples: 0, epoch: 0.0 }
     }
 }
 
@@ -249,22 +274,34 @@ mod tests {
         for (text, length) in [
             ("20", Length::Steps(20)),
             ("20steps", Length::Steps(20)),
+            ("640samples", Length::Samples(640)),
+            ("0samples", Length::Steps(0)),
             ("1epoch", Length::Epochs(1.0)),
             ("0.5epochs", Length::Epochs(0.5)),
             ("0epochs", Length::Steps(0)),
         ] {
             assert_eq!((text.parse(), length.to_string().parse()), (Ok(length), Ok(length)));
         }
-        for invalid in ["", "0.5", "5s", "-1epochs", "infepochs", "epochs"] {
+        for invalid in ["", "0.5", "5s", "-1epochs", "infepochs", "epochs", "0.5samples"] {
             assert!(invalid.parse::<Length>().is_err(), "{invalid:?}");
         }
     }
 
     #[test]
-    fn schedule_in_epochs_ignores_the_clock() {
+    fn schedule_in_samples_ignores_steps_and_epochs() {
+        let then = LrDecay::Cosine { steps: Length::Samples(200), floor: 0.0 };
+        let schedule = Schedule { warm_up: Length::Samples(50), then };
+        let time = |samples| ScheduleTime { steps: 999, samples, epoch: 9.0 };
+        let rates = [0, 25, 50, 150, 250, 900].map(|at| schedule.learning_rate(1.0, time(at)));
+        assert_eq!(rates, [0.001, 0.5, 1.0, 0.5, 0.0, 0.0]);
+    }
+
+    #[test]
+    fn schedule_in_epochs_ignores_steps_and_samples() {
         let then = LrDecay::Cosine { steps: Length::Epochs(2.0), floor: 0.0 };
         let schedule = Schedule { warm_up: Length::Epochs(0.5), then };
-        let at = |epoch| schedule.learning_rate(1.0, ScheduleTime { clock: 999, epoch });
+        let at =
+            |epoch| schedule.learning_rate(1.0, ScheduleTime { steps: 999, samples: 999, epoch });
         assert_eq!([0.0, 0.25, 0.5, 1.5, 2.5, 9.0].map(at), [0.001, 0.5, 1.0, 0.5, 0.0, 0.0]);
     }
 }

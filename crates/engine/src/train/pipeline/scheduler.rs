@@ -82,8 +82,8 @@ pub(super) struct Scheduler {
     rounds: bool,
     /// The last pushed step, until its round ends.
     in_round: Option<AckedStep>,
-    /// True until the first pull, which advances the clock to the job's. Learning rate schedules
-    /// follow the highest clock of any push, so they would otherwise stall until this worker
+    /// True until the first pull, which advances the clock to the job's. Checkpoints by
+    /// steps follow the highest clock of any push, so they would otherwise stall until this worker
     /// catches up.
     adopt_job_clock: bool,
 }

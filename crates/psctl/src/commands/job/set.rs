@@ -72,14 +72,14 @@ struct Settings {
     /// Clip the gradient of each embedding row to this norm; 0 turns clipping off
     #[arg(long, value_name = "NORM")]
     clip_row_norm: Option<f32>,
-    /// Length of the learning rate warm-up, in steps (1000) or epochs (0.5epochs)
+    /// Length of the learning rate warm-up, such as 1000 (steps), 9000samples or 0.5epochs
     #[arg(long, value_name = "LENGTH")]
     warm_up: Option<Length>,
     /// Learning rate schedule after warm-up. A changed schedule starts now
     #[arg(long, visible_alias = "schedule", value_name = "NAME")]
     lr_schedule: Option<ScheduleKind>,
-    /// Time between decays (step), or until the minimum rate is reached (cosine), in steps (1000)
-    /// or epochs (5epochs)
+    /// Time between decays (step), or until the minimum rate is reached (cosine), such as 1000
+    /// (steps), 9000samples or 5epochs
     #[arg(long, value_name = "LENGTH")]
     lr_steps: Option<Length>,
     /// Decay factor of the `step` schedule

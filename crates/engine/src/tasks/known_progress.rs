@@ -1,0 +1,94 @@
+//! What a worker knows of its job's progress (docs/internals/protocol.md 2.7). Does no I/O.
+
+use std::sync::{Arc, Weak};
+
+use downpour_core::protocol::progress::JobProgress;
+
+/// The job's progress as of this worker's current step, and the weights of that step.
+#[derive(Debug, Default)]
+pub(crate) struct KnownProgress {
+    job: JobProgress,
+    /// The sample weights that the next push brings to the job.
+    unpushed: JobProgress,
+    manual_step: Weak<()>,
+}
+
+impl KnownProgress {
+    pub(crate) fn job(&self) -> JobProgress {
+        self.job
+    }
+
+    /// Marks a step of a manual loop as open, until the result is dropped.
+    pub(crate) fn open_manual_step(&mut self) -> Arc<()> {
+        let guard = Arc::new(());
+        self.manual_step = Arc::downgrade(&guard);
+        guard
+    }
+
+    pub(crate) fn has_manual_step(&self) -> bool {
+        self.manual_step.strong_count() > 0
+    }
+
+    /// Takes the progress of a pull that has missed no push of this worker.
+    pub(crate) fn set(&mut self, pulled: JobProgress) {
+        self.job = pulled;
+    }
+
+    /// Takes the progress of a pull that may have missed the latest pushes of this worker. A lone
+    /// worker has counted all steps itself, so its progress does not depend on the timing.
+    pub(crate) fn catch_up(&mut self, pulled: JobProgress) {
+        if pulled.steps > self.job.steps {
+            self.job = pulled;
+        }
+    }
+
+    /// Counts sample weights for the next push, and returns their divisor.
+    ///
+    /// The members of a round do not know each other's weights, so they use only earlier rounds.
+    pub(crate) fn add_weights(&mut self, weights: &[f32], is_in_round: bool) -> f64 {
+        self.unpushed = self.unpushed.plus(JobProgress::of_weights(weights));
+        let mean = if is_in_round {
+            self.job.mean_weight().or_else(|| self.unpushed.mean_weight())
+        } else {
+            self.job.plus(self.unpushed).mean_weight()
+        };
+        mean.unwrap_or(1.0)
+    }
+
+    /// Counts a step that is about to be pushed, and returns what it adds. Shard 0 ignores a step
+    /// that it has counted before a fault.
+    pub(crate) fn push(&mut self, samples: u64, is_counted: bool) -> JobProgress {
+        let added = JobProgress::of_step(samples).plus(std::mem::take(&mut self.unpushed));
+        if !is_counted {
+            self.job = self.job.plus(added);
+        }
+        added
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pull_that_missed_own_pushes_changes_nothing() {
+        let mut known = KnownProgress::default();
+        let first = known.push(4, false);
+        known.push(3, false);
+        known.push(9, true);
+        known.catch_up(first);
+        assert_eq!((known.job().steps, known.job().samples), (2, 7));
+        known.catch_up(JobProgress { steps: 3, samples: 12, ..first });
+        assert_eq!(known.job().samples, 12);
+    }
+
+    #[test]
+    fn a_round_divides_by_the_weights_of_earlier_rounds() {
+        let mut known = KnownProgress::default();
+        assert_eq!(known.add_weights(&[0.0], true), 1.0);
+        assert_eq!(known.add_weights(&[4.0], true), 2.0);
+        assert_eq!(known.push(2, false).weight, 4.0);
+        assert_eq!(known.add_weights(&[8.0], true), 2.0);
+        assert_eq!(known.add_weights(&[8.0], false), 5.0);
+    }
+}
