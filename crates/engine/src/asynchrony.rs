@@ -20,6 +20,8 @@ use descent::Descent;
 
 /// The missed steps from which gradients are corrected. Two workers do not need that.
 const CORRECTED_STEPS_MIN: f64 = 1.5;
+/// The same for a job with momentum, which can diverge with two workers.
+const CORRECTED_STEPS_MIN_WITH_MOMENTUM: f64 = 0.75;
 /// The mean staleness above which even corrected gradients often cost quality.
 const HIGH_CORRECTED_STEPS: f64 = 12.0;
 /// The number of steps that the recent staleness covers, and that precede a warning.
@@ -30,6 +32,8 @@ const RECENT_STEPS: u32 = 8;
 pub(crate) struct Asynchrony {
     /// See [`Job::set_lockstep`](crate::Job::set_lockstep).
     pub(crate) is_lockstep: bool,
+    /// Whether the job trains any variable with a momentum buffer.
+    pub(crate) has_momentum: bool,
     /// When this worker last overwrote values, which makes its earlier pulls outdated.
     pub(crate) assigned: Option<Instant>,
     /// The assignments since the last push, whose records are not steps of other workers.
@@ -95,7 +99,11 @@ impl Asynchrony {
     /// Returns the steps that the next gradient will miss, or 0 if it needs no correction.
     pub(crate) fn missed_steps(&self) -> u32 {
         let missed = self.recent + self.recent_own;
-        if missed < CORRECTED_STEPS_MIN || !self.corrects { 0 } else { missed.round() as u32 }
+        // One stray record must not change the arithmetic of a lone worker.
+        let is_sensitive = self.has_momentum && self.steps > 1;
+        let least =
+            if is_sensitive { CORRECTED_STEPS_MIN_WITH_MOMENTUM } else { CORRECTED_STEPS_MIN };
+        if missed < least || !self.corrects { 0 } else { missed.round() as u32 }
     }
 
     /// Returns the options of a loop's next pull. Only corrected steps train the latest weights.
@@ -168,5 +176,15 @@ mod tests {
         assert_eq!(after(7.0, 7.0), (7, false));
         assert_eq!(after(7.0, 0.0), (0, true));
         assert_eq!(after(31.0, 31.0), (31, true));
+    }
+
+    #[test]
+    fn momentum_is_corrected_from_two_workers_on() {
+        let after = |missed: &[f64]| {
+            let mut asynchrony = Asynchrony { has_momentum: true, ..Asynchrony::new(true) };
+            missed.iter().for_each(|&steps| asynchrony.observe(steps, steps, 0.0));
+            asynchrony.missed_steps()
+        };
+        assert_eq!([after(&[1.0]), after(&[1.0, 0.0]), after(&[1.0, 1.0])], [0, 0, 1]);
     }
 }

@@ -225,8 +225,11 @@ impl Context {
         }
         push.compresses = self.compresses;
         push.summaries = self.pulled_rows.lock().take_for(&push, source.samples);
+        let has_momentum = self.has_momentum();
+        self.asynchrony.lock().has_momentum = has_momentum;
         push.missed_steps = self.asynchrony.lock().missed_steps();
-        if self.descends_straight(&dense_gradients) {
+        // With its full momentum, a straight descent would overshoot by far.
+        if !has_momentum && self.descends_straight(&dense_gradients) {
             push.missed_steps = 0;
             push.summaries.clear();
         }
@@ -261,6 +264,12 @@ impl Context {
             Some(name) => self.reject(source, &name, loss.unwrap_or(f64::NAN)).map(|()| None),
             None => Ok(Some(push)),
         }
+    }
+
+    fn has_momentum(&self) -> bool {
+        let state = self.session.state();
+        let mut optimizers = state.view.variables.iter().map(|variable| &variable.spec.optimizer);
+        optimizers.any(|optimizer| optimizer.has_momentum() && !optimizer.frozen)
     }
 
     fn descends_straight(&self, gradients: &[(VariableId, Vec<f32>)]) -> bool {

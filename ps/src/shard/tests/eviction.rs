@@ -398,7 +398,12 @@ fn summarize(shard: &Shard, keys: &[u64]) -> bytes::Bytes {
 
 #[test]
 fn only_stale_rows_are_damped_with_every_storage() {
-    let kinds = [OptimizerKind::Adagrad, OptimizerKind::RowwiseAdagrad, OptimizerKind::Adam];
+    let kinds = [
+        OptimizerKind::Adagrad,
+        OptimizerKind::RowwiseAdagrad,
+        OptimizerKind::Adam,
+        OptimizerKind::Momentum,
+    ];
     let storages = ["", "precision=bf16", "admit_after=2 max_rows=10000 eviction=lfu"];
     for (kind, storage) in kinds.into_iter().flat_map(|kind| storages.map(|text| (kind, text))) {
         let [mut primary, mut backup] = cluster();

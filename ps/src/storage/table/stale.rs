@@ -72,7 +72,7 @@ impl Table {
         } else {
             (keys, hints.take(keys))
         };
-        // Most rows miss far fewer updates than the table, so they keep their momentum.
+        // Most rows miss far fewer updates than the table, so each has a count of its own.
         let update = self.settings.optimizer.update(&StepScalars { missed_steps: 0, ..*scalars });
         let seed = self.rounding_seed(lsn);
         let missed_steps = scalars.missed_steps;

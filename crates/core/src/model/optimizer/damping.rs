@@ -9,9 +9,10 @@
 //! That slows down all learning, so the rate of such a row rises in return. But it falls for the
 //! weights that a large share of the samples use, because those make all predictions swing.
 //!
-//! A push needs only one number per row, its [`summary`]. The optimizer's state changes as usual.
+//! A push needs only one number per row, its [`summary`]. The optimizer's state changes as usual,
+//! except that momentum falls with the number of missed updates.
 
-use super::{Average, OptimizerSpec, Rule, StepScalars, Update};
+use super::{Average, Kernel, OptimizerSpec, Rule, StepScalars, Update};
 use crate::model::encoding::Encoding;
 use crate::model::tensor_bytes::FLOAT_BYTES;
 use crate::simd::sum::sum_pairs;
@@ -82,12 +83,22 @@ impl StaleRow {
 }
 
 impl OptimizerSpec {
-    /// Returns true if the steps of stale gradients are corrected. Under SGD, a weight remains the
-    /// sum of its updates in any order, and FTRL computes the weights from its state alone.
+    /// Returns true if the steps of stale gradients are corrected. Under plain SGD, a weight is
+    /// the sum of its updates in any order, and FTRL computes the weights from its state alone.
     #[must_use]
     pub const fn corrects_staleness(&self) -> bool {
-        self.is_trainable()
-            && !matches!(self.rule, Rule::Sgd(_) | Rule::Momentum(_) | Rule::Ftrl(_))
+        self.is_trainable() && !matches!(self.rule, Rule::Sgd(_) | Rule::Ftrl(_))
+    }
+
+    /// Returns true if the rule adds up gradients in a momentum buffer. Unlike the mean that Adam
+    /// keeps, that multiplies the rate, so one missed step can make training diverge.
+    #[must_use]
+    pub fn has_momentum(&self) -> bool {
+        match self.rule {
+            Rule::Momentum(rule) => rule.momentum > 0.0,
+            Rule::RmsProp(rule) => rule.momentum > 0.0,
+            _ => false,
+        }
     }
 
     /// Returns the missed steps that count in update number `step`. A running statistic keeps its
@@ -112,11 +123,31 @@ impl OptimizerSpec {
         }
         let missed = if self.corrects_staleness() { scalars.missed_steps } else { 0 };
         let learning_rate = scalars.learning_rate / (1.0 + missed as f32).sqrt().sqrt();
-        self.update(&StepScalars { learning_rate, ..*scalars })
+        let update = self.update(&StepScalars { learning_rate, ..*scalars });
+        update.with_less_momentum(missed).unwrap_or(update)
     }
 }
 
 impl Update {
+    /// Returns the update for a gradient that has missed some updates of its weights, or `None` if
+    /// the rule has no momentum buffer.
+    #[inline(always)]
+    fn with_less_momentum(&self, missed_updates: u32) -> Option<Self> {
+        let divisor = 1.0 + missed_updates as f32;
+        let kernel = match self.kernel {
+            Kernel::Momentum(mut kernel) => {
+                kernel.momentum /= divisor;
+                Kernel::Momentum(kernel)
+            }
+            Kernel::RmsProp(mut kernel) => {
+                kernel.momentum /= divisor;
+                Kernel::RmsProp(kernel)
+            }
+            _ => return None,
+        };
+        Some(Self { kernel, ..*self })
+    }
+
     /// Like [`Update::apply`], for the gradient of a stale `row`. `before` is a buffer.
     ///
     /// The result equals that of `apply` if no other step has updated the row.
@@ -142,7 +173,8 @@ impl Update {
         row.pulled_as.round(buffer.as_flattened_mut());
         let moved = without_share(project(buffer)) - without_share(row.summary);
         let factor = row.rate_factor();
-        let skipped = self.apply(weights, state, gradient);
+        let lowered = self.with_less_momentum(row.missed_updates);
+        let skipped = lowered.as_ref().unwrap_or(self).apply(weights, state, gradient);
         if moved == 0.0 && factor == 1.0 {
             return skipped;
         }
@@ -165,7 +197,7 @@ impl Update {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::optimizer::{Adagrad, OptimizerKind};
+    use crate::model::optimizer::{Adagrad, Momentum, OptimizerKind, RmsProp};
 
     /// Returns the weight after a gradient whose plain step is -1.
     fn stepped(weight: f32, summary: f32, pulled_as: Encoding, missed_updates: u32) -> f32 {
@@ -229,5 +261,37 @@ mod tests {
             state[0]
         };
         assert_eq!([kept(100, 0), kept(100, 8), kept(1, 8)], [0.9, 0.1, 0.9]);
+    }
+
+    #[test]
+    fn missed_updates_lower_the_momentum_of_blocks_and_rows() {
+        let sgd = Momentum { learning_rate: 0.1, momentum: 0.75, nesterov: false };
+        let rms_prop = RmsProp { learning_rate: 0.1, alpha: 0.9, epsilon: 1e-8, momentum: 0.75 };
+        let nesterov = Momentum { nesterov: true, ..sgd };
+        let optimizers: [OptimizerSpec; 3] = [sgd.into(), nesterov.into(), rms_prop.into()];
+        let gradient = 0f32.to_le_bytes();
+        for optimizer in optimizers {
+            assert!(optimizer.has_momentum() && optimizer.corrects_staleness());
+            let scalars = optimizer.scalars(1, 0);
+            for (missed, kept) in [(0, 0.75), (2, 0.25)] {
+                let mut state = vec![1.0; optimizer.state_width(1)];
+                let update =
+                    optimizer.dense_update(&StepScalars { missed_steps: missed, ..scalars });
+                update.apply(&mut [0.0], &mut state, &gradient);
+                assert_eq!(state.last(), Some(&kept));
+
+                let row = StaleRow {
+                    summary: 0.0,
+                    pulled_as: Encoding::Exact,
+                    missed_steps: 15,
+                    missed_updates: missed,
+                };
+                let mut weights = [0.0];
+                state.fill(1.0);
+                let update = optimizer.update(&scalars);
+                update.apply_stale((&mut weights, &mut state), &gradient, row, &mut Vec::new());
+                assert_eq!(state.last(), Some(&kept));
+            }
+        }
     }
 }

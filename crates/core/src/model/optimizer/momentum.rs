@@ -10,6 +10,9 @@ use crate::model::parameter::InvalidParameter;
 /// learning rate is applied outside the buffer, so a schedule takes effect immediately.
 ///
 /// Updates are lazy: a row's buffer and weights change only when the row is pushed.
+///
+/// Staleness adds momentum of its own (Mitliagkas et al.: "Asynchrony begets momentum", 2016). A
+/// gradient that has missed k updates of its weights is therefore applied with µ / (1 + k).
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Momentum {
     /// Learning rate.
@@ -41,7 +44,7 @@ impl Momentum {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kernel {
     learning_rate: f32,
-    momentum: f32,
+    pub(super) momentum: f32,
     nesterov: bool,
 }
 

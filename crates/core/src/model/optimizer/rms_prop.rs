@@ -12,6 +12,8 @@ use crate::model::parameter::InvalidParameter;
 /// Tieleman, Hinton: "Lecture 6.5" (2012), as in `torch.optim.RMSprop` without centering. A row's
 /// slots change only when the row is pushed. α is f64, because in f32, 1 − α for a value such as
 /// 0.99 is already wrong in the sixth digit.
+///
+/// Stale gradients get less momentum, as with [`Momentum`](super::Momentum).
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RmsProp {
     /// Learning rate.
@@ -49,6 +51,7 @@ impl RmsProp {
             one_minus_alpha: (1.0 - self.alpha) as f32,
             epsilon: self.epsilon,
             momentum: self.momentum,
+            has_buffer: self.momentum != 0.0,
         }
     }
 }
@@ -61,7 +64,9 @@ pub(super) struct Kernel {
     /// 1 − α.
     one_minus_alpha: f32,
     epsilon: f32,
-    momentum: f32,
+    pub(super) momentum: f32,
+    /// Whether rows have a momentum slot. Staleness may lower `momentum` to 0.
+    has_buffer: bool,
 }
 
 impl Element<1> for Kernel {
@@ -84,10 +89,10 @@ impl Element<2> for Kernel {
 impl row::Kernel for Kernel {
     #[inline(always)]
     fn apply<G: Gradient>(&self, row: Row<'_>, gradient: G) -> u32 {
-        if self.momentum == 0.0 {
-            row::elementwise::<1>(self, row, gradient)
-        } else {
+        if self.has_buffer {
             row::elementwise::<2>(self, row, gradient)
+        } else {
+            row::elementwise::<1>(self, row, gradient)
         }
     }
 }
