@@ -157,7 +157,7 @@ def test_one_switch_turns_the_correction_off(cluster, job):
     assert counts(job) == pytest.approx([16] * len(KEYS))
 
 
-@pytest.mark.parametrize(("rule", "momentum"), [(SIGN, 1 / 20), (downpour.optim.SGD(lr=0.1), 0.5)])
+@pytest.mark.parametrize(("rule", "momentum"), [(SIGN, 1 / 32), (downpour.optim.SGD(lr=0.1), 0.5)])
 def test_norm_statistics_follow_averaged_weights(cluster, job, rule, momentum):
     def attach(own):
         norm = torch.nn.BatchNorm1d(1, momentum=0.5)

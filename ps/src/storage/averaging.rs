@@ -5,7 +5,12 @@
 //! of the model gets. This module keeps the *leads*: how far the latest weights, on which training
 //! goes on, are ahead of that average.
 //!
-//! Polyak, Juditsky: "Acceleration of stochastic approximation by averaging" (1992).
+//! An average also lags behind weights that are still learning, and a run may end at any step.
+//! Swings and noise mostly cancel out, so a lead that is much longer than independent steps would
+//! make it is progress. Most of such a lead is *settled*: the stored weights include it at once.
+//!
+//! Polyak, Juditsky: "Acceleration of stochastic approximation by averaging" (1992). The test is
+//! the variance ratio of Lo, MacKinlay: "Stock market prices do not follow random walks" (1988).
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
@@ -16,6 +21,7 @@ use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::{AVERAGING_WINDOW_MAX, averaging_window};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, all_finite, floats};
 use downpour_core::simd::prefetch::Prefetcher;
+use downpour_core::simd::sum::sum_pairs;
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 use downpour_proto::v1;
 use foldhash::HashMap;
@@ -24,6 +30,8 @@ use foldhash::HashMap;
 const SWEEP_PUSHES: u64 = 32;
 /// The memory of a lead besides its floats, with the free slots of its hash table.
 const OVERHEAD_BYTES: usize = 96;
+/// The highest ratio of a lead's squared norm to its noise that counts as chance.
+const VARIANCE_RATIO_MAX: f32 = 4.0;
 
 /// Which weights a pull reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,20 +42,28 @@ pub enum Version {
     Latest,
 }
 
-/// The latest weights of a row or block, minus the stored ones.
+/// How far the latest weights of a row or block are ahead of the stored ones.
 #[derive(Clone, Debug)]
 pub(crate) struct Lead {
     /// The time of the last update.
     updated: u64,
-    /// Shared with open snapshots.
+    /// The latest weights minus their moving average. Shared with open snapshots.
     values: Arc<[f32]>,
+    /// The squared norm that `values` would have if the steps were independent.
+    noise: f32,
+    /// The share of `values` that the stored weights lack. It follows from the other fields.
+    unsettled: f32,
 }
 
 impl Lead {
+    fn new(updated: u64, values: Arc<[f32]>, noise: f32) -> Self {
+        Self { updated, unsettled: unsettled_share(&values, noise), values, noise }
+    }
+
     /// Turns the stored weights into the latest ones.
     pub(crate) fn add_to(&self, weights: &mut [f32]) {
         for (weight, &lead) in weights.iter_mut().zip(self.values.iter()) {
-            *weight = sum(*weight, lead);
+            *weight = sum(*weight, self.unsettled * lead);
         }
     }
 
@@ -56,16 +72,29 @@ impl Lead {
     pub(crate) fn write_latest(&self, stored: &[f32], out: &mut Vec<f32>) {
         out.resize(stored.len(), 0.0);
         for ((latest, &weight), &lead) in out.iter_mut().zip(stored).zip(self.values.iter()) {
-            *latest = sum(weight, lead);
+            *latest = sum(weight, self.unsettled * lead);
         }
     }
 
     /// Like [`Lead::add_to`], for little-endian floats.
     pub(crate) fn add_to_bytes(&self, weights: &mut [u8]) {
         for (weight, &lead) in weights.as_chunks_mut().0.iter_mut().zip(self.values.iter()) {
-            *weight = sum(f32::from_le_bytes(*weight), lead).to_le_bytes();
+            *weight = sum(f32::from_le_bytes(*weight), self.unsettled * lead).to_le_bytes();
         }
     }
+}
+
+/// Returns the share of a lead that chance explains.
+#[inline(always)]
+fn unsettled_share(lead: &[f32], noise: f32) -> f32 {
+    let chance = VARIANCE_RATIO_MAX * noise;
+    let squared = squared_norm(lead);
+    if squared > chance { chance / squared } else { 1.0 }
+}
+
+#[inline(always)]
+fn squared_norm(values: &[f32]) -> f32 {
+    sum_pairs(values, values, |left, right| left * right)
 }
 
 /// A weight that is not finite would make the shard's snapshots invalid.
@@ -214,6 +243,8 @@ impl Averaging {
     ) -> Option<()> {
         let is_valid = chunk.keys.len().is_multiple_of(KEY_BYTES)
             && chunk.keys.len() == chunk.updated.len()
+            && chunk.keys.len() / KEY_BYTES * FLOAT_BYTES == chunk.noise.len()
+            && floats(&chunk.noise).all(|noise| noise.is_finite() && noise >= 0.0)
             && chunk.time < u64::MAX / 2
             && (1..=AVERAGING_WINDOW_MAX).contains(&chunk.window)
             && (self.variables.is_empty() || self.time == chunk.time)
@@ -224,10 +255,11 @@ impl Averaging {
         let leads = self.variables.entry(VariableId(chunk.variable)).or_default();
         let times = Keys::trusted(&chunk.updated);
         let mut rest = &chunk.floats[..];
-        for (key, updated) in Keys::trusted(&chunk.keys).iter().zip(times.iter()) {
+        let histories = times.iter().zip(floats(&chunk.noise));
+        for (key, (updated, noise)) in Keys::trusted(&chunk.keys).iter().zip(histories) {
             let len = len_of(key)?;
             let values = floats(rest.split_off(..len * FLOAT_BYTES)?).collect();
-            let is_new = leads.entries.insert(key, Lead { updated, values }).is_none();
+            let is_new = leads.entries.insert(key, Lead::new(updated, values, noise)).is_none();
             (is_new && updated <= chunk.time).then_some(())?;
             leads.bytes += lead_bytes(len);
         }
@@ -240,6 +272,7 @@ impl Averaging {
         for (_, key, lead) in self.snapshot().leads {
             sink(key);
             sink(lead.updated);
+            sink(lead.noise.to_bits().into());
             lead.values.iter().for_each(|value| sink(value.to_bits().into()));
         }
     }
@@ -278,18 +311,25 @@ impl Averager<'_> {
             Entry::Vacant(entry) => {
                 self.leads.bytes = grown;
                 let values = std::iter::repeat_n(0.0, stored.len()).collect();
-                entry.insert(Lead { updated: self.time, values })
+                entry.insert(Lead::new(self.time, values, 0.0))
             }
         };
         lead.write_latest(stored, self.latest);
         let skipped = step(self.latest);
         // The earlier weights count for as long as they have lasted.
         let share = (self.time - lead.updated).min(self.window) as f32 / self.window as f32;
+        let kept = 1.0 - share;
         lead.updated = self.time;
         let values = Arc::make_mut(&mut lead.values);
-        for ((stored, lead), &latest) in stored.iter_mut().zip(values).zip(&*self.latest) {
-            *stored = sum(*stored, share * *lead);
-            *lead = sum(latest, -*stored);
+        // Until the last loop, `stored` holds the step.
+        for ((slot, value), &latest) in stored.iter_mut().zip(&mut *values).zip(&*self.latest) {
+            *slot = sum(latest, -sum(*slot, lead.unsettled * *value));
+            *value = sum(kept * *value, *slot);
+        }
+        lead.noise = sum(kept * kept * lead.noise, squared_norm(stored));
+        lead.unsettled = unsettled_share(values, lead.noise);
+        for ((stored, &value), &latest) in stored.iter_mut().zip(&*values).zip(&*self.latest) {
+            *stored = sum(latest, -lead.unsettled * value);
         }
         skipped
     }
@@ -309,12 +349,14 @@ impl LeadsSnapshot {
         let variable = self.leads.last()?.0;
         let mut keys = BytesMut::new();
         let mut updated = BytesMut::new();
+        let mut noise = BytesMut::new();
         let mut floats = BytesMut::new();
-        while keys.len() + updated.len() + floats.len() <= bytes_max
+        while keys.len() + updated.len() + noise.len() + floats.len() <= bytes_max
             && let Some((_, key, lead)) = self.leads.pop_if(|(id, ..)| *id == variable)
         {
             keys.put_u64_le(key);
             updated.put_u64_le(lead.updated);
+            noise.put_f32_le(lead.noise);
             put_floats(&mut floats, &lead.values);
         }
         Some(v1::SnapshotLeads {
@@ -324,6 +366,7 @@ impl LeadsSnapshot {
             keys: keys.freeze(),
             updated: updated.freeze(),
             floats: floats.freeze(),
+            noise: noise.freeze(),
         })
     }
 }

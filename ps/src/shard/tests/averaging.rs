@@ -56,18 +56,31 @@ fn stored_weights_are_the_average_of_the_latest() {
         prepare(&mut shard);
         train(&mut shard, &[KEY], 1.0);
         let mut average = read(&shard, id, Version::Stored);
-        for step in 0..100 {
-            average += (read(&shard, id, Version::Latest) - average) / 80.0;
-            train(&mut shard, &[KEY], if step % 40 < 20 { -1.0 } else { 1.0 });
+        for step in 0..102 {
+            average += (read(&shard, id, Version::Latest) - average) / 128.0;
+            train(&mut shard, &[KEY], if step % 4 < 2 { -1.0 } else { 1.0 });
             assert!((read(&shard, id, Version::Stored) - average).abs() < 1e-3);
         }
         let latest = read(&shard, id, Version::Latest);
-        assert!(latest > average + 1.0);
-        for _ in 0..112 {
+        assert!(latest > average + 0.4);
+        for _ in 0..161 {
             send(&mut shard, vec![rows(EMBEDDING, 3, &[1], 1.0)], u64::MAX);
         }
         assert_eq!(read(&shard, id, Version::Stored), latest, "idle weights lose no update");
         assert_eq!(lead(&shard, id), 0.0);
+    }
+}
+
+#[test]
+fn stored_weights_keep_up_with_steady_progress() {
+    for (id, step) in [(COUNTS, 1.0), (DENSE, 0.5)] {
+        let [mut shard] = cluster();
+        prepare(&mut shard);
+        for _ in 0..200 {
+            train(&mut shard, &[KEY], -1.0);
+            assert!(lead(&shard, id) < 4.1 * step);
+        }
+        assert!((read(&shard, id, Version::Latest) / step - 200.0).abs() < 0.01);
     }
 }
 

@@ -21,8 +21,8 @@ use crate::simd::sum::sum_pairs;
 const SHARE_BITS: u32 = 0xff;
 /// The highest multiple of a row's rate. Higher ones have made models diverge.
 const RATE_FACTOR_MAX: f32 = 6.0;
-/// The window of averages in multiples of the steps in flight. A swing takes about four.
-const WINDOW_PER_STEP: u64 = 5;
+/// The window of averages in multiples of the steps in flight. A swing takes three or four.
+const WINDOW_PER_STEP: u64 = 8;
 /// The longest [`averaging_window`].
 pub const AVERAGING_WINDOW_MAX: u64 = 1 << 12;
 /// A running statistic has forgotten its initial value after this many times 1 / momentum steps.
@@ -248,7 +248,7 @@ mod tests {
             optimizer.dense_update(&scalars).apply(&mut mean, &mut [], &1f32.to_le_bytes());
             mean[0]
         };
-        assert_eq!([momentum(200, 0), momentum(50, 19), momentum(200, 19)], [0.1, 0.1, 0.01]);
+        assert_eq!([momentum(200, 0), momentum(50, 19), momentum(200, 24)], [0.1, 0.1, 0.005]);
     }
 
     #[test]
