@@ -5,6 +5,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, nullcontext, suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Any, TypedDict
 
@@ -91,6 +92,7 @@ def fit(
         options = {"epochs": _EPOCHS_MAX, **options}
     options = {"device": model.device, **options}
     loader = new_loader(data, schema, train=True, validation=validation, **options)
+    loader.options = replace(loader.options, has_schema_loss=loss is None)
     loader.look_ahead = 0
     loader.on_validated = run.record_validation
     # A model in training mode may have parts that the user has put into evaluation mode.

@@ -28,6 +28,8 @@ struct Options {
     train: bool,
     /// Whether a loop that does not train computes metrics.
     has_metrics: bool,
+    /// Whether the steps of a training loop report the loss that the schema defines.
+    has_schema_loss: bool,
     /// The argument of `Job.evaluate`.
     sampled: bool,
     /// A loop that does not train uses only the batch size.
@@ -97,6 +99,9 @@ impl Running {
         let Some(steps) = shared.passes.lock().start(builder, options.first_epoch)? else {
             return Ok(Self::Skipped);
         };
+        if options.has_schema_loss {
+            steps.expect_schema_loss();
+        }
         state.begin_loader(&steps, look_ahead);
         Ok(Self::Training(Box::new(steps)))
     }

@@ -144,6 +144,8 @@ class LoaderOptions:
     first_epoch: int | None = None
     #: Whether a loop that does not train computes metrics.
     has_metrics: bool = False
+    #: Whether the steps of a training loop report the loss that the schema defines.
+    has_schema_loss: bool = False
     #: The argument of `Job.evaluate`.
     sampled: bool = False
     #: Whether a training loop helps with the validations of other workers.

@@ -20,6 +20,13 @@ impl TrainBuilder {
 }
 
 impl Steps {
+    /// Declares that each step reports the loss that the schema defines, so that it is compared
+    /// with that of a constant prediction. [`LabelUse::SchemaLoss`] implies this, and also makes
+    /// the checks of the labels stricter.
+    pub fn expect_schema_loss(&self) {
+        self.context.losses.lock().expect_schema_loss();
+    }
+
     /// Logs the warning that `judge` returns, unless the job has had one with the same cause.
     pub(super) fn warn_of_loss(
         &self,
@@ -35,7 +42,11 @@ impl Steps {
     pub(super) fn check_training_loss(&self, has_ended: bool) {
         let mut losses = self.context.losses.lock();
         if self.context.trains && (losses.is_due() || has_ended) {
-            self.warn_of_loss(|large| losses.training(large, has_ended));
+            let is_finished = has_ended && !self.job.stopping();
+            self.warn_of_loss(|large| {
+                let too_high = losses.training(large, has_ended);
+                too_high.or_else(|| losses.unlearned(large).filter(|_| is_finished))
+            });
         }
     }
 

@@ -1,4 +1,5 @@
-//! Detects a loss that is far above that of a constant prediction. A pure state machine.
+//! Detects a loss that is far above that of a constant prediction, or that ends no better than it.
+//! A pure state machine.
 //!
 //! A new model predicts about 0, which can be much worse than the best constant: 50 times if one
 //! row in 500 is positive. The limits are therefore multiples of the loss of predicting 0.
@@ -51,6 +52,15 @@ impl Moments {
         }
     }
 
+    fn plus(self, other: Self) -> Self {
+        Self {
+            weight: self.weight + other.weight,
+            sum: self.sum + other.sum,
+            squares: self.squares + other.squares,
+            is_out_of_range: self.is_out_of_range || other.is_out_of_range,
+        }
+    }
+
     fn is_regression(self, label: &Label) -> bool {
         label.objective.map_or(self.is_out_of_range, |objective| objective == Objective::Regression)
     }
@@ -85,6 +95,8 @@ impl Moments {
 #[derive(Clone, Copy, Debug, Default)]
 struct Sums {
     rows: f64,
+    /// The sum of the rows' sample weights.
+    weight: f64,
     loss: f64,
     /// The loss of predicting 0.
     zero: f64,
@@ -95,6 +107,7 @@ impl Sums {
     fn plus(self, other: &Self) -> Self {
         Self {
             rows: self.rows + other.rows,
+            weight: self.weight + other.weight,
             loss: self.loss + other.loss,
             zero: self.zero + other.zero,
             gradient_norm: self.gradient_norm + other.gradient_norm,
@@ -110,7 +123,8 @@ pub(crate) struct LossCheck {
     steps: u64,
     checked_steps: u64,
     total: Sums,
-    recent: VecDeque<Sums>,
+    /// The latest steps, each with the moments of its labels.
+    recent: VecDeque<(Sums, Vec<Moments>)>,
 }
 
 impl LossCheck {
@@ -121,6 +135,11 @@ impl LossCheck {
             is_custom: label_use != LabelUse::SchemaLoss,
             ..Self::default()
         }
+    }
+
+    /// Declares that the steps report the loss that the schema defines.
+    pub(crate) fn expect_schema_loss(&mut self) {
+        self.is_custom = false;
     }
 
     /// Adds the labels of a batch.
@@ -134,16 +153,21 @@ impl LossCheck {
     /// Adds a training step, whose loss and gradients are finite.
     pub(crate) fn add_step(&mut self, batch: &Encoded, loss: Option<f64>, gradient_norm: f64) {
         self.add_labels(batch);
-        let zero = self.labels.iter().enumerate().map(|(at, (label, all))| {
+        let mut zero = 0.0;
+        let mut moments = Vec::with_capacity(self.labels.len());
+        for (at, (label, all)) in self.labels.iter().enumerate() {
             let mut own = Moments { is_out_of_range: all.is_out_of_range, ..Moments::default() };
             own.add(batch, at, self.labels.len());
-            own.training_baselines(label).0
-        });
+            zero += own.training_baselines(label).0;
+            moments.push(own);
+        }
         let rows = batch.rows() as f64;
-        let zero = zero.sum::<f64>();
+        let weights = batch.weights.iter().copied().map(f64::from);
+        let weight = if batch.weights.is_empty() { rows } else { weights.sum() };
         let (loss, gradient_norm) = loss.map_or((0.0, gradient_norm), |loss| (loss, 0.0));
         let step = Sums {
             rows,
+            weight,
             loss: loss * rows,
             zero: zero * rows,
             gradient_norm: gradient_norm * rows,
@@ -152,7 +176,16 @@ impl LossCheck {
         if self.recent.len() == WINDOW {
             self.recent.pop_front();
         }
-        self.recent.push_back(step);
+        self.recent.push_back((step, moments));
+    }
+
+    /// Returns the latest steps, without the first half of a short loop.
+    fn last_steps(&self) -> impl Iterator<Item = &(Sums, Vec<Moments>)> {
+        self.recent.iter().rev().take(self.steps.div_ceil(2) as usize)
+    }
+
+    fn last_sums(&self) -> Sums {
+        self.last_steps().map(|(sums, _)| sums).fold(Sums::default(), Sums::plus)
     }
 
     /// Returns true once per [`WINDOW`] steps, except for the first, in which a model may recover.
@@ -167,8 +200,7 @@ impl LossCheck {
     /// Returns a warning if the training loss is far too high, both recently and over the whole
     /// loop. In sorted data, it is high for a while after each change of the label.
     pub(crate) fn training(&self, large: Option<&LargeValues>, has_ended: bool) -> Option<String> {
-        let count = self.recent.len().min(self.steps.div_ceil(2) as usize);
-        let recent = self.recent.iter().rev().take(count).fold(Sums::default(), Sums::plus);
+        let recent = self.last_sums();
         let has_cause = large.is_some_and(|values| values.magnitude >= CUSTOM_MAGNITUDE_MIN);
         if recent.rows == 0.0
             || (self.is_custom && !has_cause)
@@ -197,6 +229,31 @@ impl LossCheck {
             .then(|| describe(loss, constant, large, OFFSET))
     }
 
+    /// Returns a warning if the best constant would have done as well on the last steps of a loop.
+    pub(crate) fn unlearned(&self, large: Option<&LargeValues>) -> Option<String> {
+        let recent = self.last_sums();
+        if self.is_custom || self.steps < STEPS_MIN || recent.rows < ROWS_MIN as f64 {
+            return None;
+        }
+        let constants = self.labels.iter().enumerate().map(|(at, (label, _))| {
+            let steps = self.last_steps().map(|(_, moments)| moments[at]);
+            steps.fold(Moments::default(), Moments::plus).training_baselines(label).1
+        });
+        // The loss divides the sample weights by their mean over all steps, not over these.
+        let scale = (recent.weight / recent.rows) / (self.total.weight / self.total.rows);
+        let constant = scale * constants.sum::<f64>();
+        let loss = recent.loss / recent.rows;
+        (constant > 0.0 && loss >= constant).then(|| {
+            format!(
+                "training has ended with a loss of {}, which is no better than that of a constant \
+                 prediction ({}): {}",
+                show(loss),
+                show(constant),
+                large.map_or(UNLEARNED, |large| large.advice.as_str())
+            )
+        })
+    }
+
     /// Returns a warning if a label's loss in the `report` of an evaluation is far too high.
     pub(crate) fn evaluation(
         &self,
@@ -223,6 +280,8 @@ const DIVERGED: &str = "the model has diverged or is overfit; lower the learning
     gradients or train for fewer epochs";
 const OFFSET: &str = "the model has not reached the mean of its label; standardize the label in \
     the data, raise the learning rates or train for more epochs";
+const UNLEARNED: &str = "the model has learned nothing useful; check that the inputs can predict \
+    the label, try other learning rates or fewer workers, or train for more epochs";
 
 fn factor(large: Option<&LargeValues>) -> f64 {
     if large.is_some() { FACTOR_WITH_LARGE_VALUES } else { FACTOR }
@@ -308,6 +367,24 @@ mod tests {
         ] {
             let check = trained(&batch(options, &rare), losses);
             assert_eq!(check.training(Some(&large()), true), None, "{losses:?}");
+        }
+    }
+
+    #[test]
+    fn loop_that_ends_no_better_than_a_constant_is_reported() {
+        for (options, labels, losses, warns) in [
+            ("", [0.0, 1.0], &[(200, 0.2), (100, 0.7)][..], true),
+            ("", [0.0, 1.0], &[(200, 0.9), (100, 0.69)], false),
+            ("", [0.0, 1.0], &[(19, 0.7)], false),
+            ("", [0.0, 0.0], &[(20, 0.1)], false),
+            ("loss_weight = 2", [0.0, 1.0], &[(20, 1.3)], false),
+            ("objective = 'regression'", [2.0, 4.0], &[(20, 1.0)], true),
+            ("objective = 'regression'", [2.0, 4.0], &[(20, 0.9)], false),
+        ] {
+            let mut check = trained(&batch(options, &labels), losses);
+            assert_eq!(check.unlearned(None).is_some(), warns, "{options} {losses:?}");
+            check.is_custom = true;
+            assert_eq!(check.unlearned(None), None);
         }
     }
 
