@@ -65,6 +65,8 @@ const IN_CHECKPOINTS: &[&str] = &[
     "ClockTable",
     "ClockUpdate",
     "ParticipantLeft",
+    "Membership",
+    "Seat",
     "Round",
     "ModeChange",
     "Consistency",
@@ -75,6 +77,14 @@ const IN_CHECKPOINTS: &[&str] = &[
 /// Fields that most jobs leave unset. Checkpoints store them only if they are set.
 const OMITTED_IF_UNSET: &[&str] = &[
     "DenseSpec.striped",
+    "ClockTable.workers",
+    "ClockTable.seats",
+    "ClockUpdate.effect",
+    "ClockUpdate.membership",
+    "ParticipantLeft.membership",
+    "ParticipantLeft.presence",
+    "Round.effect",
+    "Round.squared_norm_bits",
     "TaskQueuePlan.shape",
     "TableSpec.row_format",
     "SnapshotMetadata.marks",

@@ -10,4 +10,5 @@ pub mod progress;
 pub mod quality;
 pub mod ramp;
 pub mod replacement;
+pub mod roster;
 pub mod task_queue;

@@ -85,11 +85,15 @@ pub enum Bug {
     PushAfterSeal,
     /// A new shard is loaded from an incremental checkpoint without its base.
     ReshardWithoutBase,
+    /// A round does not wait for a member that starts late or is between two loops.
+    IgnoreRoster,
+    /// A round applies the gradients of the other members after one has overflowed.
+    ApplyOverflow,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 39] = [
+    pub const ALL: [(&'static str, Bug); 41] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -129,6 +133,8 @@ impl Bug {
         ("keep-slow-primary", Bug::KeepSlowPrimary),
         ("push-after-seal", Bug::PushAfterSeal),
         ("reshard-without-base", Bug::ReshardWithoutBase),
+        ("ignore-roster", Bug::IgnoreRoster),
+        ("apply-overflow", Bug::ApplyOverflow),
     ];
 }
 

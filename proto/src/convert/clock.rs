@@ -4,9 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::id::{SessionId, VariableId};
 use downpour_core::model::spec::{SHARDS_MAX, check_range};
-use downpour_core::protocol::clocks::{CLOCK_MAX, ClockTable, ModeChange, Participant, Round};
+use downpour_core::protocol::clocks::{
+    CLOCK_MAX, ClockTable, ModeChange, Participant, Round, RoundEffect,
+};
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_core::protocol::dedup::TRACKED_SESSIONS_MAX;
+use downpour_core::protocol::roster::{Membership, Presence, Roster, Seat};
 
 use crate::{Invalid, v1};
 
@@ -83,10 +86,94 @@ pub fn variable_mode(entry: v1::VariableMode) -> Result<(VariableId, Mode), Inva
     Ok((VariableId(entry.variable), entry.mode.unwrap_or_default().try_into()?))
 }
 
+impl From<RoundEffect> for v1::RoundEffect {
+    fn from(effect: RoundEffect) -> Self {
+        match effect {
+            RoundEffect::Update => Self::Update,
+            RoundEffect::Measure => Self::Measure,
+            RoundEffect::Overflow => Self::Overflow,
+            RoundEffect::Cancel => Self::Cancel,
+        }
+    }
+}
+
+/// Converts the wire form of a round's effect.
+///
+/// # Errors
+/// Fails if the value is unknown.
+pub fn round_effect(value: i32) -> Result<RoundEffect, Invalid> {
+    match v1::RoundEffect::try_from(value) {
+        Ok(v1::RoundEffect::Update) => Ok(RoundEffect::Update),
+        Ok(v1::RoundEffect::Measure) => Ok(RoundEffect::Measure),
+        Ok(v1::RoundEffect::Overflow) => Ok(RoundEffect::Overflow),
+        Ok(v1::RoundEffect::Cancel) => Ok(RoundEffect::Cancel),
+        Err(_) => Err(Invalid::new("effect", "is unknown")),
+    }
+}
+
+impl From<Presence> for v1::Presence {
+    fn from(presence: Presence) -> Self {
+        match presence {
+            Presence::Away => Self::Away,
+            Presence::Expected => Self::Expected,
+            Presence::Finished => Self::Finished,
+        }
+    }
+}
+
+/// Converts the wire form of a member's presence.
+///
+/// # Errors
+/// Fails if the value is unknown.
+pub fn presence(value: i32) -> Result<Presence, Invalid> {
+    match v1::Presence::try_from(value) {
+        Ok(v1::Presence::Away) => Ok(Presence::Away),
+        Ok(v1::Presence::Expected) => Ok(Presence::Expected),
+        Ok(v1::Presence::Finished) => Ok(Presence::Finished),
+        Err(_) => Err(Invalid::new("presence", "is unknown")),
+    }
+}
+
+impl From<Membership> for v1::Membership {
+    fn from(Membership { worker, workers }: Membership) -> Self {
+        v1::Membership { worker, workers }
+    }
+}
+
+impl TryFrom<v1::Membership> for Membership {
+    type Error = Invalid;
+
+    fn try_from(v1::Membership { worker, workers }: v1::Membership) -> Result<Self, Invalid> {
+        check_range("membership.worker", worker.into(), 0, TRACKED_SESSIONS_MAX as u64 - 1)?;
+        check_range("membership.workers", workers.into(), 0, TRACKED_SESSIONS_MAX as u64)?;
+        Ok(Membership { worker, workers })
+    }
+}
+
+fn roster(workers: u32, seats: Vec<v1::Seat>) -> Result<Roster, Invalid> {
+    check_range("clock_table.workers", workers.into(), 0, TRACKED_SESSIONS_MAX as u64)?;
+    if !seats.is_sorted_by(|one, next| one.worker < next.worker) {
+        return Err(Invalid::new("clock_table.seats", "must be strictly increasing by worker"));
+    }
+    let mut roster = Roster { workers, seats: BTreeMap::new() };
+    for seat in seats {
+        let v1::Seat { worker, session, has_trained, .. } = seat;
+        check_range("clock_table.seats.worker", worker.into(), 0, TRACKED_SESSIONS_MAX as u64 - 1)?;
+        let presence = presence(seat.presence)?;
+        roster.seats.insert(worker, Seat { session: SessionId(session), presence, has_trained });
+    }
+    Ok(roster)
+}
+
 impl From<&Round> for v1::Round {
     fn from(round: &Round) -> Self {
         let contributors = round.contributors.iter().map(|session| session.0).collect();
-        v1::Round { number: round.number, contributors }
+        v1::Round {
+            number: round.number,
+            contributors,
+            effect: v1::RoundEffect::from(round.effect).into(),
+            squared_norm_bits: round.squared_norm_bits,
+        }
     }
 }
 
@@ -111,7 +198,12 @@ impl TryFrom<v1::Round> for Round {
         }
         let contributors: BTreeSet<SessionId> =
             round.contributors.into_iter().map(SessionId).collect();
-        Ok(Round { number: round.number, contributors })
+        Ok(Round {
+            number: round.number,
+            contributors,
+            effect: round_effect(round.effect)?,
+            squared_norm_bits: round.squared_norm_bits,
+        })
     }
 }
 
@@ -137,8 +229,17 @@ impl TryFrom<v1::ModeChange> for ModeChange {
 /// Returns the wire form of a session's participant state.
 #[must_use]
 pub fn clock_update(session: SessionId, participant: Participant) -> v1::ClockUpdate {
-    let Participant { participant_id: number, clock, contributed, counted } = participant;
-    v1::ClockUpdate { session: session.0, clock, contributed, counted, participant_id: number }
+    let Participant { participant_id, clock, contributed, counted, effect, membership } =
+        participant;
+    v1::ClockUpdate {
+        session: session.0,
+        clock,
+        contributed,
+        counted,
+        participant_id,
+        effect: v1::RoundEffect::from(effect).into(),
+        membership: membership.map(Into::into),
+    }
 }
 
 /// Converts a clock update to a session ID and its participant state.
@@ -146,13 +247,16 @@ pub fn clock_update(session: SessionId, participant: Participant) -> v1::ClockUp
 /// # Errors
 /// Fails if a field is out of range.
 pub fn participant(clock_update: v1::ClockUpdate) -> Result<(SessionId, Participant), Invalid> {
-    let v1::ClockUpdate { session, clock, contributed, counted, participant_id: number } =
-        clock_update;
+    let v1::ClockUpdate { session, clock, contributed, counted, participant_id, .. } = clock_update;
     check_range("clock_update.session", session, 1, u64::MAX)?;
     check_range("clock_update.clock", clock, 0, CLOCK_MAX)?;
     check_range("clock_update.contributed", contributed, 0, clock)?;
     check_range("clock_update.counted", counted, 0, clock)?;
-    Ok((SessionId(session), Participant { participant_id: number, clock, contributed, counted }))
+    let effect = round_effect(clock_update.effect)?;
+    let membership = clock_update.membership.map(Membership::try_from).transpose()?;
+    let participant =
+        Participant { participant_id, clock, contributed, counted, effect, membership };
+    Ok((SessionId(session), participant))
 }
 
 /// Returns the session ID and the ID of the participant that left.
@@ -182,6 +286,19 @@ impl From<&ClockTable> for v1::ClockTable {
                 .map(|(session, participant)| v1::ParticipantLeft {
                     session: session.0,
                     participant_id: *participant,
+                    ..Default::default()
+                })
+                .collect(),
+            workers: clock_table.roster().workers,
+            seats: clock_table
+                .roster()
+                .seats
+                .iter()
+                .map(|(worker, seat)| v1::Seat {
+                    worker: *worker,
+                    session: seat.session.0,
+                    presence: v1::Presence::from(seat.presence).into(),
+                    has_trained: seat.has_trained,
                 })
                 .collect(),
         }
@@ -192,8 +309,15 @@ impl TryFrom<v1::ClockTable> for ClockTable {
     type Error = Invalid;
 
     fn try_from(clock_table: v1::ClockTable) -> Result<Self, Invalid> {
-        let v1::ClockTable { participants, min_clock, last_round, mode_changes, left: gone } =
-            clock_table;
+        let v1::ClockTable {
+            participants,
+            min_clock,
+            last_round,
+            mode_changes,
+            left: gone,
+            workers,
+            seats,
+        } = clock_table;
         if !participants.is_sorted_by(|one, next| one.session < next.session) {
             return Err(Invalid::new(
                 "clock_table.participants",
@@ -209,7 +333,9 @@ impl TryFrom<v1::ClockTable> for ClockTable {
         let last = last_round.unwrap_or_default().try_into()?;
         let mode_changes =
             mode_changes.into_iter().map(ModeChange::try_from).collect::<Result<Vec<_>, _>>()?;
-        let restored = ClockTable::restore(participants, gone, min_clock, last, mode_changes);
+        let roster = roster(workers, seats)?;
+        let restored =
+            ClockTable::restore(participants, gone, min_clock, last, mode_changes, roster);
         restored.map_err(|error| Invalid::new("clock_table", error.to_string()))
     }
 }
@@ -329,12 +455,14 @@ mod tests {
         };
         assert_eq!(rejected(&none), "consistency.mode");
         let contributors = |clock_table: &mut v1::ClockTable| {
-            clock_table.last_round = Some(v1::Round { number: 1, contributors: vec![3, 3] });
+            clock_table.last_round =
+                Some(v1::Round { number: 1, contributors: vec![3, 3], ..Default::default() });
         };
         assert_eq!(rejected(&contributors), "round.contributors");
         let many = |clock_table: &mut v1::ClockTable| {
             let contributors = (1..=TRACKED_SESSIONS_MAX as u64 + 1).collect();
-            clock_table.last_round = Some(v1::Round { number: 1, contributors });
+            clock_table.last_round =
+                Some(v1::Round { number: 1, contributors, ..Default::default() });
         };
         assert_eq!(
             rejected(&many),

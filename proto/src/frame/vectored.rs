@@ -651,7 +651,7 @@ mod tests {
             let bodies = [
                 None,
                 Some(record::Body::Push(push)),
-                Some(record::Body::Left(v1::ParticipantLeft { session, participant_id: clock })),
+                Some(record::Body::Left(v1::ParticipantLeft { session, participant_id: clock, ..Default::default() })),
                 Some(record::Body::RolledBack(v1::RolledBack {})),
             ];
             let record = |body| v1::Record { lsn, previous_lsn, body, traceparent: traceparent.clone() };

@@ -9,7 +9,7 @@ use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
 use downpour_core::protocol::clocks::{CLOCK_SHARD, Round};
 use downpour_core::protocol::ramp::{SlotGrant, SlotReport};
 use downpour_proto::access::Caller;
-use downpour_proto::convert::clock::{advance_request, end_round_request};
+use downpour_proto::convert::clock::end_round_request;
 use downpour_proto::v1;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
 use downpour_proto::v1::clock_server::Clock;
@@ -45,12 +45,12 @@ impl Clock for Service {
     ) -> Result<Response<v1::AdvanceResponse>, Status> {
         check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
         let request = request.into_inner();
-        advance_request(&request)?;
+        let report = ClockReport::try_from(&request)?;
         let key = ShardKey { job: JobId(request.job), shard: CLOCK_SHARD };
         let result = match self.hosted(key, request.incarnation) {
             Ok((host, hosted)) => {
                 let stopping = || Status::unavailable("the server is shutting down");
-                let advancing = advance(&host, &hosted, &request);
+                let advancing = advance(&host, &hosted, &request, report);
                 let progress = self.stop.run_until_cancelled(advancing).await;
                 progress.ok_or_else(stopping)?
             }
@@ -104,18 +104,25 @@ impl Clock for Service {
         for (part, started) in request.parts.iter().zip(started) {
             let ended = match started {
                 Ok((host, hosted, ticket)) => {
-                    hosted.settled(&ticket, || host.lease.contact()).await
+                    let settled = hosted.settled(&ticket, || host.lease.contact()).await;
+                    let shard = hosted.shard.lock();
+                    settled.map(|()| shard.state().clock_table().last_round().squared_norm_bits)
                 }
                 Err(not_served) => Err(not_served),
             };
+            let squared_norm_bits = *ended.as_ref().unwrap_or(&0);
             let result = match ended {
-                Ok(()) => RoundResult::Done(true),
+                Ok(_) => RoundResult::Done(true),
                 Err(NotServed::Redirect(redirect)) => RoundResult::Redirect(redirect.into()),
                 Err(NotServed::Retry(reason)) => {
                     RoundResult::Retry(v1::Retry { reason: reason.into() })
                 }
             };
-            parts.push(v1::RoundPartResponse { shard: part.shard, result: Some(result) });
+            parts.push(v1::RoundPartResponse {
+                shard: part.shard,
+                result: Some(result),
+                squared_norm_bits,
+            });
         }
         Ok(Response::new(v1::EndRoundResponse { parts }))
     }
@@ -206,13 +213,13 @@ async fn advance(
     host: &Arc<ServerState>,
     hosted: &Arc<Hosted>,
     request: &v1::AdvanceRequest,
+    report: ClockReport,
 ) -> AdvanceResult {
     let deadline = Instant::now() + Duration::from_millis(request.wait_ms.into());
     let session = SessionId(request.session);
-    let v1::AdvanceRequest {
-        epoch, view_version, clock, contributes, leaves, participant_id, ..
-    } = *request;
-    let mut progress = Some(ClockReport { clock, contributes, leaves, participant_id });
+    let v1::AdvanceRequest { epoch, view_version, leaves, .. } = *request;
+    let mut progress = Some(report);
+    let mut was_queued = false;
     let serves = hosted.shard.lock().poll_clock(PrimaryEpoch(epoch), session, host.lease.contact());
     match serves {
         AdvanceOutcome::NotServed(not_served) => return not_served_result(not_served),
@@ -244,15 +251,32 @@ async fn advance(
         if let Err(not_served) = hosted.settled(&ticket, || host.lease.contact()).await {
             return not_served_result(not_served);
         }
-        if standing.may_start || leaves || timeout_at(deadline, others.changed()).await.is_err() {
+        // The report of a queued session was refused, so the session must repeat it.
+        if standing.may_start || leaves || (was_queued && !standing.is_queued) {
             return AdvanceResult::Grant(grant(standing));
+        }
+        was_queued = standing.is_queued;
+        if timeout_at(deadline, others.changed()).await.is_err() {
+            let (awaited_workers, sessions) = hosted.shard.lock().state().clock_table().awaited();
+            let awaited_sessions = sessions.into_iter().map(|session| session.0).collect();
+            let grant = v1::StepGrant { awaited_workers, awaited_sessions, ..grant(standing) };
+            return AdvanceResult::Grant(grant);
         }
     }
 }
 
 fn grant(standing: ClockStatus) -> v1::StepGrant {
-    let ClockStatus { may_start, clock, min_clock, counted, last_round, consistency, may_leave } =
-        standing;
+    let ClockStatus {
+        may_start,
+        clock,
+        min_clock,
+        counted,
+        last_round,
+        consistency,
+        may_leave,
+        effect,
+        ..
+    } = standing;
     v1::StepGrant {
         may_start,
         clock,
@@ -261,6 +285,8 @@ fn grant(standing: ClockStatus) -> v1::StepGrant {
         last_round: Some((&last_round).into()),
         consistency: Some((&consistency).into()),
         may_leave,
+        effect: v1::RoundEffect::from(effect).into(),
+        ..Default::default()
     }
 }
 
@@ -275,6 +301,15 @@ fn not_served_result(not_served: NotServed) -> AdvanceResult {
 mod tests {
     use super::*;
     use crate::shard::tests::fixture::{SESSION, server};
+
+    async fn advance(
+        host: &Arc<ServerState>,
+        hosted: &Arc<Hosted>,
+        request: &v1::AdvanceRequest,
+    ) -> AdvanceResult {
+        let report = ClockReport::try_from(request).expect("the request is valid");
+        super::advance(host, hosted, request, report).await
+    }
 
     #[tokio::test]
     async fn unknown_session_needs_the_coordinator_and_known_one_does_not() {
@@ -320,7 +355,11 @@ mod tests {
         let request = v1::EndRoundRequest {
             job: job.0,
             incarnation: server(1).incarnation.0,
-            round: Some(v1::Round { number: 1, contributors: vec![SESSION.0] }),
+            round: Some(v1::Round {
+                number: 1,
+                contributors: vec![SESSION.0],
+                ..Default::default()
+            }),
             parts: vec![v1::RoundPart { shard: 0, epoch: 1 }],
         };
         let round = end_round_request(&request).expect("well formed");
@@ -333,8 +372,12 @@ mod tests {
         });
         host.on_view(downpour_core::cluster::view::JobView::clone(&view));
         let report = |session, clock| {
-            let progress =
-                ClockReport { clock, contributes: clock > 0, leaves: false, participant_id: 1 };
+            let progress = ClockReport {
+                clock,
+                contributes: clock > 0,
+                participant_id: 1,
+                ..ClockReport::default()
+            };
             let contact = host.lease.contact();
             let session = SessionId(session);
             host.with(&hosted, |shard| {
@@ -345,7 +388,7 @@ mod tests {
             .into_iter()
             .for_each(|(session, clock)| report(session, clock));
         let contributors = [SessionId(3), SessionId(4)].into();
-        assert_eq!(host.decided(job, 1).await, Ok(Round { number: 1, contributors }));
+        assert_eq!(host.decided(job, 1).await, Ok(Round::new(1, contributors)));
         assert_eq!(host.decided(job, 2).await, Err(not_ready));
     }
 }

@@ -72,7 +72,8 @@ pub(crate) const INSTALL_SNAPSHOT: Lists = Lists {
     others: &[],
 };
 const TABLE: &[List] = &[list(4, &[]), list(5, &[])];
-const CLOCK_TABLE: &[List] = &[list(1, &[]), list(4, &[list(2, &[list(3, &[])])]), list(110, &[])];
+const CLOCK_TABLE: &[List] =
+    &[list(1, &[]), list(4, &[list(2, &[list(3, &[])])]), list(6, &[]), list(110, &[])];
 
 /// Decodes a request that arrived as a frame.
 ///

@@ -97,7 +97,7 @@ impl Assembler {
         if identity.shard == CLOCK_SHARD {
             clocks = first.metadata.clock_table.clone().unwrap_or_default().try_into()?;
             // A session may have left the table since, and would be waited for.
-            clocks.roll_back();
+            clocks.reshard();
         }
         let metadata = v1::SnapshotMetadata {
             lsn: last,

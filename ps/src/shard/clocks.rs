@@ -2,9 +2,12 @@
 //! follow from them, and ending a round on every shard.
 
 use downpour_core::id::{PrimaryEpoch, SessionId};
-use downpour_core::protocol::clocks::{CLOCK_SHARD, ModeChange, Round};
+use downpour_core::protocol::clocks::{CLOCK_SHARD, ModeChange, Round, RoundEffect};
 use downpour_core::protocol::consistency::Consistency;
-use downpour_proto::v1::RetryReason;
+use downpour_core::protocol::roster::{Membership, Presence};
+use downpour_proto::Invalid;
+use downpour_proto::convert::clock;
+use downpour_proto::v1::{self, RetryReason};
 
 use super::{Contact, NotServed, Role, Shard, Ticket};
 use crate::storage::record::Body;
@@ -20,6 +23,29 @@ pub struct ClockReport {
     pub leaves: bool,
     /// The participant ID that this report belongs to, starting at 1.
     pub participant_id: u64,
+    /// What a session that `contributes` wants the round to do.
+    pub vote: RoundEffect,
+    /// The seat that the session takes.
+    pub membership: Option<Membership>,
+    /// Whether rounds go on waiting for a member that `leaves`.
+    pub presence: Presence,
+}
+
+impl TryFrom<&v1::AdvanceRequest> for ClockReport {
+    type Error = Invalid;
+
+    fn try_from(request: &v1::AdvanceRequest) -> Result<Self, Invalid> {
+        clock::advance_request(request)?;
+        Ok(ClockReport {
+            clock: request.clock,
+            contributes: request.contributes,
+            leaves: request.leaves,
+            participant_id: request.participant_id,
+            vote: clock::round_effect(request.vote)?,
+            membership: request.membership.map(Membership::try_from).transpose()?,
+            presence: clock::presence(request.presence)?,
+        })
+    }
 }
 
 /// The immediate outcome of a clock report.
@@ -44,6 +70,10 @@ pub struct ClockStatus {
     pub min_clock: u64,
     /// The last round that included the session's contributions.
     pub counted: u64,
+    /// The effect of that round, unless the session has contributed to a later one.
+    pub effect: RoundEffect,
+    /// True if the session may not enter before the other members have finished their loops.
+    pub is_queued: bool,
     /// The last closed round.
     pub last_round: Round,
     /// The consistency modes of the session's next step.
@@ -76,13 +106,15 @@ impl Shard {
         if !clock_table.has_capacity(session) {
             return AdvanceOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
-        let ClockReport { clock, contributes, leaves, participant_id } = report;
+        let ClockReport { clock, leaves, participant_id, membership, .. } = report;
+        let vote = report.contributes.then_some(report.vote);
         if leaves {
             if clock_table.accepts_leave(session, participant_id) {
-                self.append(Body::Leave(session, participant_id));
+                let seat = membership.map(|membership| (membership, report.presence));
+                self.append(Body::Leave(session, participant_id, seat));
             }
         } else if let Some(participant) =
-            clock_table.resolve_update(session, participant_id, clock, contributes)
+            clock_table.resolve_report(session, participant_id, clock, vote, membership)
         {
             self.append(Body::ClockUpdate(session, participant));
         }
@@ -174,6 +206,8 @@ impl Shard {
             clock: participant.clock,
             min_clock: clock_table.min_clock(),
             counted: participant.counted,
+            effect: participant.effect,
+            is_queued: clock_table.roster().has_finished(session),
             last_round: clock_table.last_round().clone(),
             may_leave: is_async(consistency)
                 && later.map(|mode_change| &mode_change.consistency).all(is_async),

@@ -298,7 +298,7 @@ impl ShardState {
                 self.clock_table.roll_back();
                 ApplyStats::default()
             }
-            Body::ClockUpdate(session, _) | Body::Leave(session, _)
+            Body::ClockUpdate(session, _) | Body::Leave(session, ..)
                 if !self.clock_table.has_capacity(*session)
                     || self.dedup_table.closed().contains(*session) =>
             {
@@ -308,8 +308,11 @@ impl ShardState {
                 self.clock_table.apply_update(*session, *participant);
                 ApplyStats::default()
             }
-            Body::Leave(session, participant) => {
+            Body::Leave(session, participant, seat) => {
                 self.clock_table.leave(*session, *participant);
+                if let Some((membership, presence)) = *seat {
+                    self.clock_table.set_presence(*session, membership, presence);
+                }
                 ApplyStats::default()
             }
             Body::ModeChange(mode_change) => {

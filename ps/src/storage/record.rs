@@ -12,6 +12,7 @@ use downpour_core::protocol::clocks::{ModeChange, Participant, Round};
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection};
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::progress::StepProgress;
+use downpour_core::protocol::roster::{Membership, Presence};
 use downpour_proto::convert::attachment::{AttachmentChunk, parse_name};
 use downpour_proto::convert::{clock, validate};
 use downpour_proto::tensor::{KEY_BYTES, Keys};
@@ -46,8 +47,8 @@ pub enum Body {
     RolledBack,
     /// Updates a session's participant state. Shard 0 only.
     ClockUpdate(SessionId, Participant),
-    /// Removes a session's participant with the given ID. Shard 0 only.
-    Leave(SessionId, u64),
+    /// Removes a session's participant with the given ID, and updates its seat. Shard 0 only.
+    Leave(SessionId, u64, Option<(Membership, Presence)>),
     /// Schedules a change of consistency modes. Shard 0 only.
     ModeChange(ModeChange),
     /// Ends a round.
@@ -444,10 +445,14 @@ impl From<&Record> for v1::Record {
             Body::ClockUpdate(session, participant) => {
                 v1::record::Body::ClockUpdate(clock::clock_update(*session, *participant))
             }
-            Body::Leave(session, participant) => v1::record::Body::Left(v1::ParticipantLeft {
-                session: session.0,
-                participant_id: *participant,
-            }),
+            Body::Leave(session, participant, seat) => {
+                v1::record::Body::Left(v1::ParticipantLeft {
+                    session: session.0,
+                    participant_id: *participant,
+                    membership: seat.map(|(membership, _)| membership.into()),
+                    presence: seat.map_or(0, |(_, presence)| v1::Presence::from(presence).into()),
+                })
+            }
             Body::ModeChange(mode_change) => v1::record::Body::ModeChange(mode_change.into()),
             Body::EndRound(end) => v1::record::Body::EndRound(end.into()),
             Body::Evict(evict) => v1::record::Body::Evict(evict.clone()),
@@ -494,7 +499,9 @@ impl TryFrom<v1::Record> for Record {
             }
             v1::record::Body::Left(left) => {
                 let (session, participant) = clock::left(left)?;
-                Body::Leave(session, participant)
+                let presence = clock::presence(left.presence)?;
+                let membership = left.membership.map(Membership::try_from).transpose()?;
+                Body::Leave(session, participant, membership.map(|own| (own, presence)))
             }
             v1::record::Body::ModeChange(mode_change) => Body::ModeChange(mode_change.try_into()?),
             v1::record::Body::EndRound(end) => Body::EndRound(end.try_into()?),
@@ -627,16 +634,27 @@ mod tests {
             updates: (1..).map(VariableId).zip(contributed).map(update).collect(),
             steps: Vec::new(),
         };
-        let round = Round { number: 3, contributors: [SessionId(4), SessionId(9)].into() };
+        let round = Round::new(3, [SessionId(4), SessionId(9)].into());
         let steps = vec![RoundStep { variable: VariableId(2), step: 5, scalars }];
         let consistency = downpour_core::protocol::consistency::Consistency::hybrid(1);
         let bodies = [
             Body::Push(push),
             Body::ClockUpdate(
                 SessionId(4),
-                Participant { participant_id: 2, clock: 3, contributed: 3, counted: 2 },
+                Participant {
+                    participant_id: 2,
+                    clock: 3,
+                    contributed: 3,
+                    counted: 2,
+                    ..Participant::default()
+                },
             ),
-            Body::Leave(SessionId(4), 2),
+            Body::Leave(SessionId(4), 2, None),
+            Body::Leave(
+                SessionId(4),
+                2,
+                Some((Membership { worker: 1, workers: 2 }, Presence::Finished)),
+            ),
             Body::ModeChange(ModeChange { since: 4, consistency }),
             Body::EndRound(EndRound { round, steps }),
         ];

@@ -14,7 +14,6 @@ use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
 use downpour_fuzz::job::{self, Replicas};
 use downpour_fuzz::{mutate, write_seeds};
-use downpour_proto::convert::clock;
 use downpour_proto::v1;
 use downpour_ps::fuzzing::Server;
 use downpour_ps::shard::{ClockReport, Contact};
@@ -137,9 +136,7 @@ impl Cluster {
             Request::Replicate(body) => drop(SERVER.replicate(body).await.ok()?),
             Request::Snapshot(stream) => SERVER.install_snapshot(stream.messages).await.ok()?,
             Request::Clock(request) => {
-                clock::advance_request(&request).ok()?;
-                let v1::AdvanceRequest { clock, contributes, leaves, participant_id, .. } = request;
-                let report = ClockReport { clock, contributes, leaves, participant_id };
+                let report = ClockReport::try_from(&request).ok()?;
                 let session = SessionId(request.session);
                 primary.advance((PrimaryEpoch(1), 1), session, report, Contact::Leased);
             }

@@ -9,6 +9,9 @@
 //!
 //! A step that starts at clock c contributes to round c + 1. A round ends when it is *closed*.
 
+#[cfg(test)]
+mod fixed_rounds;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
@@ -16,6 +19,8 @@ use thiserror::Error;
 use crate::id::{SessionId, ShardId};
 use crate::protocol::consistency::Consistency;
 use crate::protocol::dedup::{ClosedSessions, TRACKED_SESSIONS_MAX};
+use crate::protocol::roster::{Membership, Presence, Roster};
+use crate::sim_bugs::{Bug, planted};
 
 /// The shard that holds a job's clock table.
 pub const CLOCK_SHARD: ShardId = ShardId(0);
@@ -36,6 +41,25 @@ pub struct Participant {
     pub contributed: u64,
     /// The last round that included the session's contributions.
     pub counted: u64,
+    /// The session's vote in round `contributed`, and that round's effect once it is counted.
+    pub effect: RoundEffect,
+    /// The seat that the session takes.
+    pub membership: Option<Membership>,
+}
+
+/// What a round does with its contributions. Each member votes for one, and the highest vote wins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RoundEffect {
+    /// The optimizers take a step with their mean.
+    #[default]
+    Update,
+    /// The shards compute the norm of their mean, and change nothing. Votes for an update are not
+    /// counted.
+    Measure,
+    /// The optimizers skip the step, because the gradient of a member is not finite.
+    Overflow,
+    /// The round ends at once and counts nobody, so that a checkpoint barrier finds none open.
+    Cancel,
 }
 
 /// The consistency modes that apply from a given clock onward.
@@ -54,6 +78,19 @@ pub struct Round {
     pub number: u64,
     /// The sessions whose contributions are included in the round.
     pub contributors: BTreeSet<SessionId>,
+    /// What the round has done.
+    pub effect: RoundEffect,
+    /// The bits of an `f64`: the squared norm that the round has measured on this shard. A canceled
+    /// round keeps that of the previous one, which a slow member may not have read yet.
+    pub squared_norm_bits: u64,
+}
+
+impl Round {
+    /// Creates a round that updates the model.
+    #[must_use]
+    pub fn new(number: u64, contributors: BTreeSet<SessionId>) -> Self {
+        Round { number, contributors, ..Round::default() }
+    }
 }
 
 /// The error returned when the parts of a clock table are inconsistent.
@@ -68,12 +105,14 @@ pub struct ClockTable {
     /// Sessions that left and may rejoin, each with its last participant ID.
     left: BTreeMap<SessionId, u64>,
     /// The lowest clock of any participant. It never decreases, and keeps its value when the last
-    /// participant leaves.
+    /// participant leaves. While a member is absent, it does not pass the open round.
     min_clock: u64,
     /// The last closed round.
     last: Round,
     /// Mode changes in ascending clock order.
     mode_changes: Vec<ModeChange>,
+    /// Empty unless the newest modes have fixed rounds.
+    roster: Roster,
 }
 
 impl Default for ClockTable {
@@ -84,6 +123,7 @@ impl Default for ClockTable {
             min_clock: 0,
             last: Round::default(),
             mode_changes: vec![ModeChange::default()],
+            roster: Roster::default(),
         }
     }
 }
@@ -99,6 +139,7 @@ impl ClockTable {
         min_clock: u64,
         last: Round,
         mode_changes: Vec<ModeChange>,
+        roster: Roster,
     ) -> Result<Self, InvalidClockTable> {
         let clocks = participants.values().map(|participant| participant.clock);
         if participants.len() + left.len() > TRACKED_SESSIONS_MAX
@@ -121,7 +162,8 @@ impl ClockTable {
                 "a session contributed to a round that it has not reached",
             ));
         }
-        if clocks.min().is_some_and(|lowest| lowest != min_clock) {
+        let is_too_low = |lowest: u64| lowest > min_clock && roster.seats.is_empty();
+        if clocks.min().is_some_and(|lowest| lowest < min_clock || is_too_low(lowest)) {
             return Err(InvalidClockTable("the minimum clock is not the lowest participant clock"));
         }
         let ascending = mode_changes.is_sorted_by(|one, next| one.since < next.since);
@@ -133,7 +175,7 @@ impl ClockTable {
         if mode_changes.iter().any(|mode_change| mode_change.consistency.validate().is_err()) {
             return Err(InvalidClockTable("a consistency mode is out of range"));
         }
-        Ok(ClockTable { participants, left, min_clock, last, mode_changes })
+        Ok(ClockTable { participants, left, min_clock, last, mode_changes, roster })
     }
 
     /// Returns all participants, by session.
@@ -146,6 +188,34 @@ impl ClockTable {
     #[must_use]
     pub fn left(&self) -> &BTreeMap<SessionId, u64> {
         &self.left
+    }
+
+    /// Returns the seats of the members.
+    #[must_use]
+    pub fn roster(&self) -> &Roster {
+        &self.roster
+    }
+
+    /// Iterates over the workers that rounds wait for, although they are not participants.
+    fn absent(&self) -> impl Iterator<Item = u32> {
+        let is_absent = |session: &Option<SessionId>| {
+            session.is_none_or(|session| !self.participants.contains_key(&session))
+                && !planted(Bug::IgnoreRoster)
+        };
+        let absent = self.roster.expected().filter(move |(_, session)| is_absent(session));
+        absent.map(|(worker, _)| worker)
+    }
+
+    /// Returns who holds up a fixed round: the absent workers, and the participants that have not
+    /// finished its step.
+    #[must_use]
+    pub fn awaited(&self) -> (Vec<u32>, Vec<SessionId>) {
+        let Some(open) = self.open_round().filter(|_| self.newest_modes().has_fixed_rounds())
+        else {
+            return (Vec::new(), Vec::new());
+        };
+        let slow = self.participants.iter().filter(|(_, participant)| participant.clock < open);
+        (self.absent().collect(), slow.map(|(session, _)| *session).collect())
     }
 
     /// Returns true if the session is or was a participant, which proves that it exists.
@@ -209,7 +279,7 @@ impl ClockTable {
                 participant_id: number,
                 clock: clock.max(self.min_clock),
                 contributed,
-                counted: 0,
+                ..Participant::default()
             });
         };
         // A round that closed in the meantime may have advanced the clock, in which case the
@@ -225,8 +295,38 @@ impl ClockTable {
             participant_id: number,
             clock: clock.max(participant.clock),
             contributed,
-            counted: participant.counted,
+            ..*participant
         })
+    }
+
+    /// Like [`ClockTable::resolve_update`], for a session that may have a seat. It has a `vote` if
+    /// its last step contributed to its round. A vote to cancel may replace an earlier vote.
+    #[must_use]
+    pub fn resolve_report(
+        &self,
+        session: SessionId,
+        number: u64,
+        clock: u64,
+        vote: Option<RoundEffect>,
+        membership: Option<Membership>,
+    ) -> Option<Participant> {
+        let known = self.participants.get(&session);
+        if known.is_none() && self.roster.has_finished(session) {
+            return None;
+        }
+        let effect = vote.unwrap_or_default();
+        if let Some(known) = known
+            && effect == RoundEffect::Cancel
+            && known.effect != effect
+            && (known.participant_id, known.clock) == (number, clock)
+            && clock > self.last.number
+        {
+            return Some(Participant { contributed: clock, effect, ..*known });
+        }
+        let resolved = self.resolve_update(session, number, clock, vote.is_some())?;
+        let has_voted = resolved.contributed > known.map_or(0, |known| known.contributed);
+        let effect = if has_voted { effect } else { resolved.effect };
+        Some(Participant { effect, membership, ..resolved })
     }
 
     /// Returns true if a leave request with this participant ID would change the table. The ID may
@@ -277,6 +377,15 @@ impl ClockTable {
     pub fn due_round(&self) -> Option<Round> {
         let open = self.open_round()?;
         let backup_workers = self.modes_at(open - 1).backup_workers()? as usize;
+        let cancels = |participant: &Participant| {
+            participant.contributed == open && participant.effect == RoundEffect::Cancel
+        };
+        if self.participants.values().any(cancels) {
+            return Some(Round { number: open, effect: RoundEffect::Cancel, ..Round::default() });
+        }
+        if backup_workers == 0 && self.absent().next().is_some() {
+            return None;
+        }
         let finished =
             self.participants.values().filter(|participant| participant.clock >= open).count();
         if finished == 0 || finished + backup_workers < self.participants.len() {
@@ -295,10 +404,15 @@ impl ClockTable {
         let contributed = self.participants.values().map(|participant| participant.contributed);
         let number = contributed.filter(|round| (open..=reach).contains(round)).min();
         let number = number.unwrap_or(reach);
-        let counts = |(session, participant): (&SessionId, &Participant)| {
-            (participant.contributed == number).then_some(*session)
-        };
-        Some(Round { number, contributors: self.participants.iter().filter_map(counts).collect() })
+        let voters = self.participants.iter().filter(|(_, voter)| voter.contributed == number);
+        let effect = voters.clone().map(|(_, voter)| voter.effect).max().unwrap_or_default();
+        let counted = voters.filter(|(_, voter)| match effect {
+            RoundEffect::Update | RoundEffect::Overflow => true,
+            RoundEffect::Measure => voter.effect == effect,
+            RoundEffect::Cancel => false,
+        });
+        let contributors = counted.map(|(session, _)| *session).collect();
+        Some(Round { effect, ..Round::new(number, contributors) })
     }
 
     /// Returns the earliest clock at which a mode change can apply to all participants, because
@@ -316,6 +430,17 @@ impl ClockTable {
     pub fn apply_update(&mut self, session: SessionId, participant: Participant) {
         self.left.remove(&session);
         self.participants.insert(session, participant);
+        match participant.membership {
+            Some(membership) => self.set_presence(session, membership, Presence::Expected),
+            None => self.normalize(),
+        }
+    }
+
+    /// Records whether rounds wait for a member.
+    pub fn set_presence(&mut self, session: SessionId, membership: Membership, presence: Presence) {
+        if self.newest_modes().has_fixed_rounds() {
+            self.roster.set(session, membership, presence);
+        }
         self.normalize();
     }
 
@@ -334,17 +459,28 @@ impl ClockTable {
     /// entry could deadlock it with the others.
     pub fn roll_back(&mut self) {
         self.participants.clear();
+        self.roster.release();
+    }
+
+    /// Like [`ClockTable::roll_back`], for the table of a new shard. Rounds go on waiting for the
+    /// members, because the old shard was saved at a barrier.
+    pub fn reshard(&mut self) {
+        self.participants.clear();
     }
 
     /// Removes the sessions that have ended.
     pub fn close(&mut self, closed: &ClosedSessions) {
         self.participants.retain(|session, _| !closed.contains(*session));
         self.left.retain(|session, _| !closed.contains(*session));
+        self.roster.close(closed);
         self.normalize();
     }
 
     /// Schedules a mode change.
     pub fn set(&mut self, mode_change: ModeChange) {
+        if !mode_change.consistency.has_fixed_rounds() {
+            self.roster = Roster::default();
+        }
         let full = self.mode_changes.len() == MODE_CHANGES_MAX;
         if let Some(last) = self.mode_changes.last_mut()
             && (full || last.since >= mode_change.since)
@@ -362,8 +498,10 @@ impl ClockTable {
             participant.clock = participant.clock.max(round.number);
             if round.contributors.contains(session) {
                 participant.counted = round.number;
+                participant.effect = round.effect;
             }
         }
+        self.roster.count(|session| round.contributors.contains(&session));
         self.last = round;
         self.normalize();
     }
@@ -378,7 +516,10 @@ impl ClockTable {
     fn normalize(&mut self) {
         if let Some(lowest) = self.participants.values().map(|participant| participant.clock).min()
         {
-            self.min_clock = lowest;
+            // An absent member enters at the minimum clock, and must not miss the open round.
+            let is_held = self.absent().next().is_some();
+            let limit = if is_held { self.min_clock.max(self.last.number) } else { lowest };
+            self.min_clock = lowest.min(limit);
         }
         // A step that starts at the minimum clock also needs the modes of the previous step.
         while self.mode_changes.get(1).is_some_and(|next| next.since < self.min_clock) {
@@ -454,7 +595,7 @@ mod tests {
         assert_eq!(table.due_round(), None);
         report_clock(&mut table, 2, 4, true);
         let round = table.due_round().expect("both workers have finished the step");
-        assert_eq!(round, Round { number: 4, contributors: [session(1), session(2)].into() });
+        assert_eq!(round, Round::new(4, [session(1), session(2)].into()));
         table.end_round(round);
         assert!(table.may_start(session(1)) && table.due_round().is_none());
         table.set(ModeChange {
@@ -510,10 +651,11 @@ mod tests {
             since: table.mode_change_boundary(),
             consistency: Consistency::default(),
         });
-        let ClockTable { participants, left, min_clock, last, mode_changes } = table.clone();
+        let ClockTable { participants, left, min_clock, last, mode_changes, roster } =
+            table.clone();
         assert!(mode_changes.iter().all(|mode_change| mode_change.since <= CLOCK_MAX));
         assert_eq!(
-            ClockTable::restore(participants, left, min_clock, last, mode_changes),
+            ClockTable::restore(participants, left, min_clock, last, mode_changes, roster),
             Ok(table)
         );
     }
@@ -576,7 +718,7 @@ mod tests {
         report_clock(&mut table, 2, 0, false);
         report_clock(&mut table, 1, 9, false);
         let due = table.due_round().expect("the round does not wait for session 2");
-        assert_eq!(due, Round { number: 5, contributors: BTreeSet::new() });
+        assert_eq!(due, Round::new(5, BTreeSet::new()));
         table.end_round(due);
         assert_eq!((table.due_round(), clock(&table, 1), clock(&table, 2)), (None, 9, 5));
     }
@@ -669,8 +811,8 @@ mod tests {
                 prop_assert!(table.min_clock() >= min_clock);
                 let mut participants = table.participants().keys();
                 prop_assert!(table.participants().is_empty() || participants.any(|&one| table.may_start(one)));
-                let ClockTable { participants, left, min_clock, last, mode_changes } = table.clone();
-                prop_assert_eq!(&ClockTable::restore(participants, left, min_clock, last, mode_changes), &Ok(table.clone()));
+                let ClockTable { participants, left, min_clock, last, mode_changes, roster } = table.clone();
+                prop_assert_eq!(&ClockTable::restore(participants, left, min_clock, last, mode_changes, roster), &Ok(table.clone()));
             }
         }
     }

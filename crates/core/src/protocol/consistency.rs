@@ -140,6 +140,12 @@ impl Consistency {
         self.variables.get(&variable.id).copied().unwrap_or(shared)
     }
 
+    /// Returns true if steps contribute to rounds that wait for all of their members.
+    #[must_use]
+    pub fn has_fixed_rounds(&self) -> bool {
+        self.backup_workers() == Some(0)
+    }
+
     /// Returns true if workers report their clocks, which they do unless all variables are
     /// asynchronous.
     #[must_use]

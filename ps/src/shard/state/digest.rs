@@ -90,8 +90,10 @@ impl ShardState {
             .left()
             .iter()
             .for_each(|(session, participant)| sink(session.0 ^ participant << 32));
-        let Round { number, contributors } = self.clock_table.last_round();
-        [self.clock_table.min_clock(), *number].into_iter().for_each(&mut sink);
+        let seats = self.clock_table.roster().seats.values();
+        seats.for_each(|seat| sink(seat.session.0 ^ ((seat.presence as u64) << 32)));
+        let Round { number, contributors, effect, .. } = self.clock_table.last_round();
+        [self.clock_table.min_clock(), *number, *effect as u64].into_iter().for_each(&mut sink);
         contributors.iter().for_each(|contributor| sink(contributor.0));
         self.clock_table.mode_changes().iter().for_each(|mode_change| sink(mode_change.since));
         self.contributions.sample(&mut sink);

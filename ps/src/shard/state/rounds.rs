@@ -4,9 +4,11 @@
 use downpour_core::id::{Lsn, SessionId, VariableId};
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::{Rule, StepScalars};
-use downpour_core::protocol::clocks::Round;
+use downpour_core::model::tensor_bytes::floats;
+use downpour_core::protocol::clocks::{Round, RoundEffect};
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_core::protocol::progress::{JobProgress, StepProgress};
+use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::Invalid;
 use downpour_proto::convert::validate::UPDATES_MAX;
 use downpour_proto::tensor::Keys;
@@ -97,19 +99,50 @@ impl ShardState {
     /// Resolves the end of a round, without changing the state. Returns `None` if the round has
     /// already ended on this shard.
     #[must_use]
-    pub fn resolve_round(&self, round: Round) -> Option<EndRound> {
+    pub fn resolve_round(&self, mut round: Round) -> Option<EndRound> {
         if round.number <= self.clock_table.last_round().number {
             return None;
         }
+        round.squared_norm_bits = match round.effect {
+            RoundEffect::Measure => self.squared_norm(&round).to_bits(),
+            RoundEffect::Cancel => self.clock_table.last_round().squared_norm_bits,
+            RoundEffect::Update | RoundEffect::Overflow => 0,
+        };
+        let is_updated = |state: &&VariableState| match round.effect {
+            RoundEffect::Update => true,
+            // PyTorch also keeps the buffers of a step that a gradient scaler skips.
+            RoundEffect::Overflow => {
+                !state.variable.spec.optimizer.is_trainable() || planted(Bug::ApplyOverflow)
+            }
+            RoundEffect::Measure | RoundEffect::Cancel => false,
+        };
         let variables = self.contributions.variables(&round);
         let step = |id: VariableId| {
-            let variable = self.variable(id).filter(|_| !self.is_frozen(id))?;
+            let variable =
+                self.variable(id).filter(|state| is_updated(state) && !self.is_frozen(id))?;
             let step = variable.steps.saturating_add(1);
             let rate = self.contributions.rate(&round, id);
             let scalars = variable.variable.scalars(step, rate);
             Some(RoundStep { variable: id, step, scalars })
         };
         Some(EndRound { steps: variables.into_iter().filter_map(step).collect(), round })
+    }
+
+    /// Returns the squared L2 norm of the round's mean gradient on this shard.
+    fn squared_norm(&self, round: &Round) -> f64 {
+        let squares = |id: VariableId| {
+            let state =
+                self.variable(id).filter(|own| own.variable.spec.optimizer.is_trainable())?;
+            let gradients = self.contributions.gradients(round, id);
+            let bytes = match state.mean(gradients, round.contributors.len())? {
+                Change::Rows { gradients, .. } => gradients,
+                Change::Gradients(blocks) => blocks.floats,
+                _ => return None,
+            };
+            let sum: f64 = floats(&bytes).map(|value| f64::from(value) * f64::from(value)).sum();
+            Some(sum)
+        };
+        self.contributions.variables(round).into_iter().filter_map(squares).sum()
     }
 
     /// Buffers a contribution.
@@ -234,7 +267,9 @@ impl ShardState {
             variable.report(&mut applied);
         }
         contributions.steps(round).for_each(|step| self.dedup_table.marks.record(step));
-        self.progress = contributions.trained(round).fold(self.progress, JobProgress::plus);
+        if round.effect == RoundEffect::Update {
+            self.progress = contributions.trained(round).fold(self.progress, JobProgress::plus);
+        }
         self.contributions = contributions;
         self.contributions.end_round(round.number, self.dedup_table.closed());
         self.recount_reserved_bytes();

@@ -70,7 +70,7 @@ fn report_clock(
     clock: u64,
     contributes: bool,
 ) -> (Ticket, ClockStatus) {
-    let report = ClockReport { clock, contributes, leaves: false, participant_id: 1 };
+    let report = ClockReport { clock, contributes, participant_id: 1, ..ClockReport::default() };
     match shard.advance((shard.epoch(), 1), SessionId(session), report, Contact::Leased) {
         AdvanceOutcome::Granted(ticket, status) => (ticket, status),
         other => panic!("{other:?}"),
@@ -221,7 +221,7 @@ fn contribution_is_marked_only_when_its_round_counts_it() {
         ticket(push(shard, Push { steps, ..push_of(SessionId(session), 1, vec![update]) }));
     };
     let end_round = |shard: &mut Shard, number, session| {
-        let round = Round { number, contributors: [SessionId(session)].into() };
+        let round = Round::new(number, [SessionId(session)].into());
         shard.end_round(PrimaryEpoch(1), round, Contact::Leased).expect("applied");
     };
     let marked = |shard: &Shard| {
@@ -258,7 +258,7 @@ fn asynchronous_part_of_an_uncounted_step_is_applied_once() {
     sync(&mut pair);
     let mut pair = fail_over(pair);
     train(&mut pair[0], 4);
-    let round = Round { number: 1, contributors: [SessionId(4)].into() };
+    let round = Round::new(1, [SessionId(4)].into());
     pair[0].end_round(PrimaryEpoch(2), round, Contact::Leased).expect("applied");
     assert_eq!([in_round, at_once].map(|key| value(&pair[0], key)), [1.0, 1.0]);
     assert!(pair[0].state().dedup_table().marks.0[0].asynchronous_rows.is_empty());
@@ -283,7 +283,7 @@ fn contributions_are_buffered_then_applied_as_one_mean() {
     );
     assert_eq!(encoded(&pair[0]), encoded(&pair[1]));
     // Session 5 was too slow.
-    let round = Round { number: 1, contributors: [SessionId(3), SessionId(9)].into() };
+    let round = Round::new(1, [SessionId(3), SessionId(9)].into());
     let ended =
         pair[0].end_round(PrimaryEpoch(1), round.clone(), Contact::Leased).expect("applied");
     assert_eq!(pair[0].settle(&ended, Contact::Leased), CommitStatus::Pending);
@@ -387,7 +387,7 @@ fn new_primary_closes_round_whose_last_clock_was_logged() {
     });
     new.on_view(view);
     assert!(matches!(new.role(), Role::Primary(_)));
-    let both = Round { number: 1, contributors: [SessionId(1), SessionId(2)].into() };
+    let both = Round::new(1, [SessionId(1), SessionId(2)].into());
     assert_eq!(*new.state().clock_table().last_round(), both);
     assert_eq!(
         *old.state().clock_table().last_round(),
@@ -431,7 +431,7 @@ fn snapshot_taken_mid_round_ends_the_round_identically() {
     }
     let mut restored = snapshot_state(&mut primary);
     assert_eq!(restored.digest(), primary.state().digest());
-    let round = Round { number: 4, contributors: [SessionId(1), SessionId(2)].into() };
+    let round = Round::new(4, [SessionId(1), SessionId(2)].into());
     primary.end_round(PrimaryEpoch(1), round, Contact::Leased).expect("applied");
     let record = primary
         .log
@@ -525,8 +525,7 @@ fn round_numbers_may_restart_once_all_old_sessions_close() {
         let update = contribution(number, rows(COUNTS, 1, &[key], 1.0));
         push_of(SessionId(session), 1, vec![update])
     };
-    let round =
-        |number, contributor| Round { number, contributors: [SessionId(contributor)].into() };
+    let round = |number, contributor| Round::new(number, [SessionId(contributor)].into());
     ticket(push(&mut pair[0], contributes(1, 50)));
     pair[0].end_round(PrimaryEpoch(1), round(50, 1), Contact::Leased).expect("applied");
     assert_eq!(value(&pair[0], key), 1.0);
@@ -550,8 +549,7 @@ fn late_session_can_contribute_once_old_sessions_close() {
         let update = contribution(number, rows(COUNTS, 1, &[key], 1.0));
         push_of(SessionId(session), sequence, vec![update])
     };
-    let round =
-        |number, contributor| Round { number, contributors: [SessionId(contributor)].into() };
+    let round = |number, contributor| Round::new(number, [SessionId(contributor)].into());
     ticket(push(&mut pair[0], contributes(1, 1, 50)));
     pair[0].end_round(PrimaryEpoch(1), round(50, 1), Contact::Leased).expect("applied");
     // Shard 0 was rolled back, and the dead worker's session is still open.
@@ -636,7 +634,8 @@ fn waiting_request_does_not_readd_a_session_that_left() {
     let [primary, _] = &mut pair(0, &Consistency::all(Mode::Ssp { bound: 0 }));
     (1..=2).for_each(|session| _ = status_after(primary, session, 0, false));
     assert!(!status_after(primary, 1, 1, false).may_start);
-    let leaves = ClockReport { clock: 1, contributes: false, leaves: true, participant_id: 1 };
+    let leaves =
+        ClockReport { clock: 1, leaves: true, participant_id: 1, ..ClockReport::default() };
     primary.advance((PrimaryEpoch(1), 1), SessionId(1), leaves, Contact::Leased);
     let polled = primary.poll_clock(PrimaryEpoch(1), SessionId(1), Contact::Leased);
     assert!(matches!(polled, AdvanceOutcome::Granted(_, status) if !status.may_start));
@@ -650,7 +649,7 @@ fn old_participant_id_is_ignored_even_after_failover() {
     let mut pair = pair(0, &Consistency::all(Mode::Ssp { bound: 0 }));
     (1..=2).for_each(|session| _ = status_after(&mut pair[0], session, 0, false));
     let report_as = |shard: &mut Shard, participant_id, clock, leaves| {
-        let report = ClockReport { clock, contributes: false, leaves, participant_id };
+        let report = ClockReport { clock, leaves, participant_id, ..ClockReport::default() };
         let at = (shard.epoch(), 1);
         shard.advance(at, SessionId(1), report, Contact::Leased);
     };
@@ -731,7 +730,7 @@ fn only_shard_0_primary_reports_the_decided_round() {
     (0..=1).for_each(|clock| _ = status_after(zero, 1, clock, clock > 0));
     let (ticket, round) =
         zero.decided(PrimaryEpoch(1), Contact::Leased).expect("the shard is serving");
-    assert_eq!(round, Round { number: 1, contributors: [SessionId(1)].into() });
+    assert_eq!(round, Round::new(1, [SessionId(1)].into()));
     assert_eq!(
         zero.settle(&ticket, Contact::Leased),
         CommitStatus::Pending,
@@ -772,7 +771,7 @@ fn closed_session_counts_even_if_no_other_session_pushed() {
     pair[0].on_view(ended);
     // Shard 0 closed the round earlier. The other workers report that to this shard when they
     // continue.
-    let round = Round { number: 1, contributors: [SessionId(3)].into() };
+    let round = Round::new(1, [SessionId(3)].into());
     let epoch = pair[0].epoch();
     pair[0].end_round(epoch, round, Contact::Leased).expect("the shard is serving");
     assert_eq!(value(&pair[0], key), 8.0);
@@ -872,7 +871,7 @@ proptest! {
         }
         shards[1][0].end_round(shards[1][0].epoch(), last, Contact::Leased).expect("the shard is serving");
         let mut expected = 0.0f32;
-        for Round { number, contributors } in &rounds {
+        for Round { number, contributors, .. } in &rounds {
             let selected = contributed.iter().filter(|(round, session, _)| round == number && contributors.contains(&SessionId(*session)));
             let selected: Vec<_> = selected.map(|(_, session, gradient)| (*session, *gradient)).collect();
             prop_assert_eq!(selected.len(), contributors.len());

@@ -143,10 +143,8 @@ fn round_counts_as_one_push_and_respects_the_budget() {
             let change = Change::Contribution { round, gradients: Box::new(one.change.clone()) };
             ticket(push(&mut shard, push_of(session, round, vec![Update { change, ..one }])));
         }
-        let end = shard.state().resolve_round(Round {
-            number: round,
-            contributors: contributors.into_iter().collect(),
-        });
+        let end =
+            shard.state().resolve_round(Round::new(round, contributors.into_iter().collect()));
         shard.append(Body::EndRound(end.expect("the round is open")));
         assert_eq!(shard.state().rows(), expected);
     }

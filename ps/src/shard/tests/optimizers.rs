@@ -111,7 +111,7 @@ fn scale_applies_to_one_push_and_a_round_uses_the_mean() {
     let mut loader = Loader::new(shard.state().identity());
     save(&mut shard, Lsn::ZERO, &mut loader);
     for state in [shard.state(), loader.state()] {
-        let end = state.resolve_round(Round { number: 1, contributors: sessions.into() });
+        let end = state.resolve_round(Round::new(1, sessions.into()));
         assert_eq!(end.expect("the round is open").steps[0].scalars.learning_rate, -3.0);
     }
 }

@@ -128,7 +128,7 @@ fn pack_has_the_effect_of_one_update_per_table() {
         partial_rejections += usize::from(rejection.is_some());
         if is_in_round {
             for shard in [&mut packed, &mut separate] {
-                let round = Round { number: step, contributors: [SESSION].into() };
+                let round = Round::new(step, [SESSION].into());
                 let end = shard.state().resolve_round(round).unwrap();
                 shard.append(Body::EndRound(end));
             }

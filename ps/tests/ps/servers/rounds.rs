@@ -117,7 +117,7 @@ impl Rounds {
         let request = v1::EndRoundRequest {
             job: 1,
             incarnation: self.server_ref(1).incarnation,
-            round: Some(v1::Round { number: 1, contributors: vec![1] }),
+            round: Some(v1::Round { number: 1, contributors: vec![1], ..Default::default() }),
             parts: vec![v1::RoundPart { shard: 1, epoch: self.epoch(1) }],
         };
         let reply = self.clock(1).end_round(request).await.expect("the RPC succeeds").into_inner();

@@ -1,0 +1,146 @@
+//! Tests the rules of rounds without backup workers (docs/internals/protocol.md 7.18 and 7.19).
+
+use super::*;
+use crate::protocol::consistency::Mode;
+
+/// A job of two workers. Worker `i` has the sessions `i + 1`, `i + 3`, and so on.
+struct Pair {
+    table: ClockTable,
+    /// The last participant ID of each session.
+    ids: BTreeMap<u64, u64>,
+}
+
+impl Pair {
+    fn new() -> Self {
+        let mut table = ClockTable::default();
+        let consistency = Consistency::all(Mode::Sync { backup_workers: 0 });
+        table.set(ModeChange { since: 0, consistency });
+        Self { table, ids: BTreeMap::new() }
+    }
+
+    fn membership(session: u64) -> Membership {
+        Membership { worker: (session as u32 - 1) % 2, workers: 2 }
+    }
+
+    fn report(&mut self, session: u64, clock: u64, vote: Option<RoundEffect>) {
+        let id = self.ids[&session];
+        let membership = Some(Self::membership(session));
+        let session = SessionId(session);
+        if let Some(entry) = self.table.resolve_report(session, id, clock, vote, membership) {
+            self.table.apply_update(session, entry);
+        }
+        self.decide();
+    }
+
+    fn decide(&mut self) {
+        while let Some(round) = self.table.due_round() {
+            self.table.end_round(round);
+        }
+    }
+
+    /// Returns true if the session may start a step.
+    fn enter(&mut self, session: u64) -> bool {
+        *self.ids.entry(session).or_default() += 1;
+        self.report(session, 0, None);
+        self.table.may_start(SessionId(session))
+    }
+
+    fn vote(&mut self, session: u64, effect: RoundEffect) {
+        let clock = self.table.participants()[&SessionId(session)].clock;
+        self.report(session, clock + 1, Some(effect));
+    }
+
+    fn leave(&mut self, session: u64, presence: Presence) {
+        self.table.leave(SessionId(session), self.ids[&session]);
+        self.table.set_presence(SessionId(session), Self::membership(session), presence);
+        self.decide();
+    }
+
+    fn close(&mut self, high_water: u64) {
+        self.table.close(&ClosedSessions { high_water, open: [].into() });
+        self.decide();
+    }
+
+    /// Returns the number, the effect and the number of contributors of the last round.
+    fn last(&self) -> (u64, RoundEffect, usize) {
+        let round = self.table.last_round();
+        (round.number, round.effect, round.contributors.len())
+    }
+}
+
+#[test]
+fn first_round_waits_for_a_worker_that_starts_late() {
+    let mut pair = Pair::new();
+    // The second run has new sessions.
+    for (round, first) in [(1, 1), (2, 3)] {
+        assert!(pair.enter(first));
+        pair.vote(first, RoundEffect::Update);
+        assert_eq!(pair.table.awaited(), (vec![1], Vec::new()));
+        assert!(pair.enter(first + 1));
+        assert_eq!(pair.last().0, round - 1);
+        pair.vote(first + 1, RoundEffect::Update);
+        assert_eq!(pair.last(), (round, RoundEffect::Update, 2));
+        pair.close(first + 1);
+    }
+}
+
+#[test]
+fn next_loops_start_together_after_uneven_ones() {
+    let mut pair = Pair::new();
+    assert!(pair.enter(1) && pair.enter(2));
+    pair.leave(1, Presence::Finished);
+    assert!(!pair.enter(1), "session 2 has batches left");
+    pair.vote(2, RoundEffect::Update);
+    assert_eq!(pair.last(), (1, RoundEffect::Update, 1));
+    pair.leave(2, Presence::Finished);
+    assert!(pair.enter(1));
+    pair.vote(1, RoundEffect::Update);
+    assert!(pair.enter(2));
+    pair.vote(2, RoundEffect::Update);
+    assert_eq!(pair.last(), (2, RoundEffect::Update, 2));
+}
+
+#[test]
+fn round_ends_without_a_member_that_has_lost_its_session() {
+    let mut pair = Pair::new();
+    assert!(pair.enter(1) && pair.enter(2));
+    (1..=2).for_each(|session| pair.vote(session, RoundEffect::Update));
+    pair.leave(1, Presence::Expected);
+    pair.vote(2, RoundEffect::Update);
+    assert_eq!(pair.last().0, 1);
+    pair.close(1);
+    assert_eq!(pair.last(), (2, RoundEffect::Update, 1));
+}
+
+#[test]
+fn votes_decide_the_effect_of_a_round() {
+    use RoundEffect::{Cancel, Measure, Overflow, Update};
+    let cases = [
+        (Measure, Measure, Measure, 2),
+        (Update, Measure, Measure, 1),
+        (Update, Overflow, Overflow, 2),
+        (Overflow, Measure, Overflow, 2),
+        (Update, Cancel, Cancel, 0),
+    ];
+    for (first, second, effect, contributors) in cases {
+        let mut pair = Pair::new();
+        assert!(pair.enter(1) && pair.enter(2));
+        pair.vote(1, first);
+        pair.vote(2, second);
+        assert_eq!(pair.last(), (1, effect, contributors));
+    }
+}
+
+#[test]
+fn waiting_member_cancels_only_a_round_that_is_open() {
+    let mut pair = Pair::new();
+    assert!(pair.enter(1));
+    pair.vote(1, RoundEffect::Update);
+    pair.report(1, 1, Some(RoundEffect::Cancel));
+    assert_eq!(pair.last(), (1, RoundEffect::Cancel, 0));
+    assert!(pair.enter(2));
+    (1..=2).for_each(|session| pair.vote(session, RoundEffect::Update));
+    pair.report(1, 2, Some(RoundEffect::Cancel));
+    assert_eq!(pair.last(), (2, RoundEffect::Update, 2));
+    assert_eq!(pair.table.participants()[&SessionId(1)].effect, RoundEffect::Update);
+}
