@@ -29,7 +29,9 @@ pub(crate) fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
                 ..
             } => "UsageError",
             ClientError::NotFound { .. } | ClientError::JobDeleted => "NotFoundError",
-            ClientError::Deadline { .. } => "ClusterTimeoutError",
+            ClientError::Deadline { .. } | ClientError::RoundTimeout { .. } => {
+                "ClusterTimeoutError"
+            }
             ClientError::Evicted(..) => "EvictedError",
             ClientError::RolledBack { .. } => "RolledBackError",
             _ => "ClusterError",

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use downpour_core::id::{SessionId, ShardId, VariableId};
 use downpour_core::protocol::dedup::Rejection;
+use downpour_core::setting::Setting;
 use downpour_proto::Invalid;
 use downpour_proto::v1::RetryReason;
 use thiserror::Error;
@@ -72,6 +73,19 @@ pub enum Error {
         timeout: Duration,
         /// The error of the last attempt.
         last: String,
+    },
+    /// A synchronous round has waited in vain for some of its members.
+    #[error(
+        "a synchronous round has waited {timeout:?} for {members}. Every worker must take each \
+         step, or close the job when it has no batch left; check {}, or raise {}",
+        Setting::Named("workers"),
+        Setting::Named("round_timeout")
+    )]
+    RoundTimeout {
+        /// The names of the missing members.
+        members: String,
+        /// The timeout that elapsed.
+        timeout: Duration,
     },
     /// It is unknown whether the push was applied. It will not be retried.
     #[error("outcome of the push is unknown: {reason}")]
@@ -174,7 +188,7 @@ impl Error {
     #[must_use]
     pub fn retry(&self) -> Retry {
         match self {
-            Error::Deadline { .. } => Retry::Later,
+            Error::Deadline { .. } | Error::RoundTimeout { .. } => Retry::Later,
             Error::SessionClosed(_) | Error::RolledBack { .. } => Retry::NewSession,
             Error::Unknown { .. }
             | Error::Evicted(..)

@@ -100,6 +100,7 @@ pub use session::barrier::WorkGuard;
 pub use session::bulk::{Page, RowCount, Scan};
 pub use session::claim::Claim;
 pub use session::clock::ramp::{Ramp, Slot};
+pub use session::clock::round::{RoundEnd, RoundOptions};
 pub use session::clock::{Clock, StepInfo};
 pub use session::{Defined, Job, Progress, Session, SessionOptions, StepTimes};
 pub use transport::meter::Traffic;

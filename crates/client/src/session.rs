@@ -83,6 +83,8 @@ pub struct SessionOptions {
     /// If true, [`Session::define`] leaves the optimizers of existing variables alone, so that the
     /// caller can change them later with [`Session::change_optimizers`]. Default: false.
     pub defer_optimizers: bool,
+    /// How the session takes part in synchronous rounds.
+    pub rounds: clock::round::RoundOptions,
 }
 
 impl SessionOptions {
@@ -96,6 +98,7 @@ impl SessionOptions {
             in_flight_bytes_max: 64 << 20,
             transport: Transport::default(),
             defer_optimizers: false,
+            rounds: clock::round::RoundOptions::default(),
         }
     }
 }

@@ -3,6 +3,7 @@
 //! each round to all shards.
 
 pub(crate) mod ramp;
+pub(crate) mod round;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,8 +12,9 @@ use std::time::Duration;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{PrimaryEpoch, ServerRef, ShardId};
-use downpour_core::protocol::clocks::CLOCK_SHARD;
+use downpour_core::protocol::clocks::{CLOCK_SHARD, RoundEffect};
 use downpour_core::protocol::consistency::{Consistency, Mode};
+use downpour_core::protocol::roster::{Membership, Presence};
 use downpour_proto::access::Role;
 use downpour_proto::transport::grpc;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
@@ -31,6 +33,7 @@ use crate::control::watch::JobWatch;
 use crate::error::retry_reason;
 use crate::push::context::StepRound;
 use crate::{Error, Session};
+use round::Patience;
 
 /// The duration of one long poll while waiting for other workers.
 const WAIT_MS: u32 = 5_000;
@@ -55,6 +58,15 @@ pub struct Clock {
     participant: Option<Participant>,
     /// The last round whose end was announced to all shards.
     announced_round: u64,
+    /// The squared norm that this round has measured, summed over the shards.
+    squared_norm: f64,
+    /// The latest response to [`Clock::start_step`], until this worker leaves.
+    granted: Option<StepInfo>,
+    /// The worker's seat. A loop that starts in another mode than fixed rounds does not ask for the
+    /// other workers, because some may have left for good by the time that the mode changes.
+    membership: Option<Membership>,
+    /// What the worker has left its seat with, unless it has started a step since.
+    left: Option<Presence>,
     waited: Duration,
 }
 
@@ -74,6 +86,10 @@ struct Participant {
     late: bool,
     /// Whether a request to leave may have been sent.
     leaving: bool,
+    /// What the worker wants round `contributed` to do.
+    vote: RoundEffect,
+    /// Whether rounds go on waiting for a worker that is leaving.
+    presence: Presence,
 }
 
 impl Participant {
@@ -123,9 +139,18 @@ pub struct StepInfo {
     /// Whether the previous step's contributions were counted, or `None` if that step was not in a
     /// round.
     pub counted: Option<bool>,
+    /// The effect of the round that counted the previous step.
+    pub effect: RoundEffect,
 }
 
 impl StepInfo {
+    /// Returns true if the step is in a round that waits for all of its members. It then ends with
+    /// [`Clock::end_round`].
+    #[must_use]
+    pub fn is_in_fixed_round(&self) -> bool {
+        self.clock.is_some() && self.consistency.has_fixed_rounds()
+    }
+
     /// Returns the round that this step contributes to, or `None` if no mode is synchronous.
     #[must_use]
     pub fn round(&self, view: &JobView) -> Option<StepRound> {
@@ -160,11 +185,19 @@ impl Clock {
     /// Creates a clock for a session that is about to train.
     #[must_use]
     pub fn new(session: &Session) -> Self {
+        let is_fixed = session.state().view.consistency.has_fixed_rounds();
+        let membership = session.0.options.rounds.membership;
+        let membership =
+            membership.map(|own| if is_fixed { own } else { Membership { workers: 0, ..own } });
         Clock {
             session: session.clone(),
             servers: HashMap::new(),
             participant: None,
             announced_round: 0,
+            squared_norm: 0.0,
+            granted: None,
+            membership,
+            left: None,
             waited: Duration::ZERO,
         }
     }
@@ -174,6 +207,15 @@ impl Clock {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.participant.is_none() && !self.session.state().view.consistency.has_clocks()
+    }
+
+    /// Returns true if the current or the next step is in a round that waits for all its members.
+    #[must_use]
+    pub fn has_fixed_rounds(&self) -> bool {
+        match &self.granted {
+            Some(granted) => granted.is_in_fixed_round(),
+            None => self.session.state().view.consistency.has_fixed_rounds(),
+        }
     }
 
     /// Records that a step has finished and all its pushes are acknowledged. `round` is the step's
@@ -206,12 +248,22 @@ impl Clock {
     /// Waits until the next step may start. This method is cancel safe.
     ///
     /// # Errors
-    /// Fails if the session has ended, or no server responds before the session's deadline.
+    /// Fails if the session has ended, if no server responds before the session's deadline, or with
+    /// [`Error::RoundTimeout`].
     pub async fn start_step(&mut self) -> Result<StepInfo, Error> {
         if self.is_idle() {
             return Ok(StepInfo::default());
         }
+        // No round takes effect without this worker, so the last response still holds.
+        if let Some(granted) = &self.granted
+            && granted.is_in_fixed_round()
+            && !self.awaits_round()
+        {
+            return Ok(StepInfo { counted: None, ..granted.clone() });
+        }
         let started = Instant::now();
+        let mut patience = Patience::new();
+        self.left = None;
         // Store the participant now: if this future is dropped, shard 0 may already have registered
         // it, and it must leave later.
         let mut participant =
@@ -226,6 +278,7 @@ impl Clock {
             self.participant = Some(participant);
             let more = participant.unreported.is_some_and(|ended| ended > 0);
             if more || !grant.may_start {
+                patience.check(&self.session, &grant).await?;
                 retrier = Retrier::new(&self.session, "announce the end of a round");
                 continue;
             }
@@ -235,7 +288,9 @@ impl Clock {
             }
             // If some shards cannot confirm the round with shard 0, query shard 0 again: it may
             // have been rolled back to before this round.
-            if self.announce_round_end(number, &mut retrier).await? {
+            if let Some(others) = self.announce_round_end(number, &mut retrier).await? {
+                let own = grant.last_round.as_ref().map_or(0, |round| round.squared_norm_bits);
+                self.squared_norm = f64::from_bits(own) + others;
                 self.announced_round = number;
                 break (grant, consistency);
             }
@@ -243,17 +298,24 @@ impl Clock {
         self.waited += started.elapsed();
         let counted =
             participant.contributed.map(|round| grant.counted == round && !participant.late);
-        self.participant = Some(Participant { contributed: None, late: false, ..participant });
+        self.participant = Some(Participant {
+            contributed: None,
+            late: false,
+            vote: RoundEffect::Update,
+            ..participant
+        });
         if grant.may_leave && counted.is_none() {
             self.leave().await?;
             return Ok(StepInfo::default());
         }
-        Ok(StepInfo {
+        let granted = StepInfo {
             clock: Some(grant.clock),
             ahead: grant.clock.saturating_sub(grant.min_clock),
             consistency,
             counted,
-        })
+            effect: convert::clock::round_effect(grant.effect)?,
+        };
+        Ok(self.granted.insert(granted).clone())
     }
 
     /// Leaves the clock table, so that other workers no longer wait for this one.
@@ -261,12 +323,36 @@ impl Clock {
     /// # Errors
     /// See [`Clock::start_step`].
     pub async fn leave(&mut self) -> Result<(), Error> {
-        if let Some(participant) = &mut self.participant {
-            // Set this first, in case the future is dropped before the response arrives.
-            participant.leaving = true;
-            self.advance().await?;
-            self.participant = None;
+        if self.participant.is_none() {
+            return Ok(());
         }
+        self.leave_as(Presence::Away).await
+    }
+
+    /// Leaves the clock table. If the worker has a seat, `presence` tells fixed rounds whether to
+    /// wait for it, even if it has not taken a step.
+    ///
+    /// # Errors
+    /// See [`Clock::start_step`].
+    pub async fn leave_as(&mut self, presence: Presence) -> Result<(), Error> {
+        // Otherwise the shards would add the worker's next contribution to the one that they have.
+        if self.has_fixed_rounds() && self.awaits_round() {
+            self.set_vote(RoundEffect::Cancel);
+            self.advance().await?;
+        }
+        self.granted = None;
+        let has_news =
+            self.membership.is_some() && self.has_fixed_rounds() && self.left != Some(presence);
+        if self.participant.is_none() && !has_news {
+            return Ok(());
+        }
+        let new = || Participant::for_next_step(None, self.session.participant_ids());
+        let participant = self.participant.unwrap_or_else(new);
+        // Set this first, in case the future is dropped before the response arrives.
+        self.participant = Some(Participant { leaving: true, presence, ..participant });
+        self.advance().await?;
+        self.participant = None;
+        self.left = Some(presence);
         Ok(())
     }
 
@@ -274,6 +360,9 @@ impl Clock {
     async fn advance(&mut self) -> Result<v1::StepGrant, Error> {
         let participant = self.participant.unwrap_or_default();
         let mut retrier = Retrier::new(&self.session, "advance the clock");
+        let cancels = participant.vote == RoundEffect::Cancel;
+        let round_timeout = self.session.0.options.rounds.timeout;
+        let wait_ms = round_timeout.as_millis().clamp(100, WAIT_MS.into()) as u32;
         loop {
             let state = self.session.state();
             let result = match self.server(&state, CLOCK_SHARD) {
@@ -285,10 +374,14 @@ impl Clock {
                         session: self.session.id().0,
                         view_version: state.view.version,
                         clock: participant.clock_to_report(),
-                        contributes: participant.contributed.is_some() && !participant.late,
+                        contributes: participant.contributed.is_some()
+                            && (cancels || !participant.late),
                         leaves: participant.leaving,
-                        wait_ms: WAIT_MS,
+                        wait_ms,
                         participant_id: participant.id,
+                        vote: v1::RoundEffect::from(participant.vote).into(),
+                        membership: self.membership.map(Into::into),
+                        presence: v1::Presence::from(participant.presence).into(),
                     };
                     let within = ATTEMPT_TIMEOUT + Duration::from_millis(WAIT_MS.into());
                     let calls = async {
@@ -322,13 +415,15 @@ impl Clock {
         }
     }
 
-    /// Announces the end of a round to every shard except shard 0. Returns false if some shards
-    /// have not accepted it after several attempts.
+    /// Announces the end of a round to every shard except shard 0. Returns the sum of their
+    /// squared norms, or `None` if some have not accepted it after several attempts.
     async fn announce_round_end(
         &mut self,
         number: u64,
         retrier: &mut Retrier,
-    ) -> Result<bool, Error> {
+    ) -> Result<Option<f64>, Error> {
+        // All members must add these in the same order.
+        let mut squared_norms = BTreeMap::new();
         let shards = (0..self.session.state().view.spec.shards).map(ShardId);
         let mut left: BTreeSet<ShardId> = shards.filter(|shard| *shard != CLOCK_SHARD).collect();
         for _ in 0..ATTEMPTS_BEFORE_REFRESH {
@@ -347,7 +442,7 @@ impl Clock {
             }
             let job = self.session.job().0;
             let calls = requests.into_iter().map(|(server, (mut client, parts))| async move {
-                let round = Some(v1::Round { number, contributors: Vec::new() });
+                let round = Some(v1::Round { number, ..Default::default() });
                 let incarnation = server.incarnation.0;
                 let request = v1::EndRoundRequest { job, incarnation, round, parts };
                 match timeout(ATTEMPT_TIMEOUT, client.end_round(request)).await {
@@ -360,7 +455,11 @@ impl Clock {
                     Ok(reply) => {
                         for part in reply.parts {
                             match self.parse_round_end(&part) {
-                                Ok(()) => _ = left.remove(&ShardId(part.shard)),
+                                Ok(()) => {
+                                    left.remove(&ShardId(part.shard));
+                                    squared_norms
+                                        .insert(part.shard, f64::from_bits(part.squared_norm_bits));
+                                }
                                 Err(failed) => last = failed,
                             }
                         }
@@ -369,11 +468,11 @@ impl Clock {
                 }
             }
             if left.is_empty() {
-                return Ok(true);
+                return Ok(Some(squared_norms.values().sum()));
             }
             retrier.wait(self.session.watched(), last).await?;
         }
-        Ok(false)
+        Ok(None)
     }
 
     fn parse_round_end(&self, part: &v1::RoundPartResponse) -> Result<(), AttemptError> {

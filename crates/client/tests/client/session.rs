@@ -530,7 +530,7 @@ fn another_contributes(cluster: &Cluster) -> Round {
     clocks.set(ModeChange { since, consistency: "sync(1)".parse().expect("a mode") });
     let participant = clocks.resolve_update(other, 1, since + 1, true).expect("it is new");
     clocks.apply_update(other, participant);
-    Round { number: since + 1, contributors: [other].into() }
+    Round::new(since + 1, [other].into())
 }
 
 #[tokio::test]

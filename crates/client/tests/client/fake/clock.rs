@@ -56,7 +56,7 @@ impl Clock for Server {
                 counted: participant.counted,
                 last_round: Some(clocks.last_round().into()),
                 consistency: Some(clocks.modes_at(participant.clock).into()),
-                may_leave: false,
+                ..Default::default()
             }
         };
         if !grant.may_start && !leaves {
@@ -72,7 +72,11 @@ impl Clock for Server {
     ) -> Result<Response<EndRoundResponse>, Status> {
         let done = Some(round_part_response::Result::Done(true));
         let parts = request.into_inner().parts.into_iter();
-        let parts = parts.map(|part| RoundPartResponse { shard: part.shard, result: done });
+        let parts = parts.map(|part| RoundPartResponse {
+            shard: part.shard,
+            result: done,
+            squared_norm_bits: 0,
+        });
         Ok(Response::new(EndRoundResponse { parts: parts.collect() }))
     }
 }

@@ -1,0 +1,179 @@
+//! A member's side of a round without backup workers (docs/internals/protocol.md 7.18 and 7.19).
+
+use std::time::Duration;
+
+use downpour_core::protocol::clocks::RoundEffect;
+use downpour_core::protocol::roster::Membership;
+use downpour_proto::v1;
+use tokio::time::Instant;
+
+use super::Clock;
+use crate::push::PushOutcome;
+use crate::push::context::StepRound;
+use crate::{Error, Session};
+
+/// The interval between the warnings of a member that waits for others.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The most members that a message names.
+const NAMES_MAX: usize = 8;
+
+/// How a session takes part in rounds without backup workers.
+#[derive(Clone, Copy, Debug)]
+pub struct RoundOptions {
+    /// The worker's seat. Without one, rounds wait for it only while it has a [`Clock`] that has
+    /// started a step. Default: none.
+    pub membership: Option<Membership>,
+    /// How long a round may wait for a member. Default: 30 minutes, as in `torch.distributed`.
+    pub timeout: Duration,
+}
+
+impl Default for RoundOptions {
+    fn default() -> Self {
+        Self { membership: None, timeout: Duration::from_secs(30 * 60) }
+    }
+}
+
+/// The result of [`Clock::end_round`].
+#[derive(Debug)]
+pub struct RoundEnd {
+    /// What the round has done. It is [`RoundEffect::Cancel`] if the job has left fixed rounds
+    /// before one could measure or skip the step.
+    pub effect: RoundEffect,
+    /// After [`RoundEffect::Measure`], the squared L2 norm of the mean of the contributions. All
+    /// members get the same bits.
+    pub squared_norm: f64,
+    /// The outcome of the last push, if there was one.
+    pub push: Option<PushOutcome>,
+}
+
+impl Clock {
+    /// Contributes to the current [fixed round](super::StepInfo::is_in_fixed_round), and waits
+    /// until a round has counted the contribution.
+    ///
+    /// `push` sends the gradients to the given round, unless the `vote` is an overflow. It is
+    /// called again after a round that did not count them, which has not changed the model. Its
+    /// second argument is then true, and it must leave out the variables that are not in the round.
+    ///
+    /// A caller that holds a [guard](Session::start_work) of its own passes false for
+    /// `stops_at_barrier`. Otherwise a checkpoint barrier cancels the round, because it may wait
+    /// for a member that has already stopped.
+    ///
+    /// # Errors
+    /// Fails as `push` and [`Clock::start_step`] do.
+    pub async fn end_round<F, E>(
+        &mut self,
+        vote: RoundEffect,
+        stops_at_barrier: bool,
+        mut push: impl FnMut(Option<StepRound>, bool) -> F,
+    ) -> Result<RoundEnd, E>
+    where
+        F: Future<Output = Result<PushOutcome, E>>,
+        E: From<Error>,
+    {
+        let session = self.session.clone();
+        let mut is_repeat = false;
+        loop {
+            let step = self.start_step().await?;
+            if vote != RoundEffect::Update && !step.is_in_fixed_round() {
+                return Ok(RoundEnd { effect: RoundEffect::Cancel, squared_norm: 0.0, push: None });
+            }
+            if stops_at_barrier && session.barrier_requested() {
+                session.resumed().await;
+            }
+            let _work = if stops_at_barrier { Some(session.start_work().await?) } else { None };
+            let round = step.round(&session.state().view);
+            let number = round.as_ref().map(|round| round.number);
+            let outcome = match vote {
+                RoundEffect::Overflow => None,
+                _ => Some(push(round, is_repeat).await?),
+            };
+            self.finish_step(number, outcome.as_ref().is_some_and(PushOutcome::late));
+            if number.is_none() {
+                return Ok(RoundEnd { effect: vote, squared_norm: 0.0, push: outcome });
+            }
+            self.set_vote(vote);
+            let ended = tokio::select! {
+                biased;
+                next = self.start_step() => Some(next),
+                () = session.wait_for_barrier_request(), if stops_at_barrier => None,
+            };
+            let next = match ended {
+                Some(next) => next?,
+                None => {
+                    self.set_vote(RoundEffect::Cancel);
+                    self.start_step().await?
+                }
+            };
+            if next.counted == Some(true) {
+                let squared_norm = self.squared_norm;
+                return Ok(RoundEnd { effect: next.effect, squared_norm, push: outcome });
+            }
+            is_repeat = true;
+        }
+    }
+
+    pub(super) fn set_vote(&mut self, vote: RoundEffect) {
+        if let Some(participant) = &mut self.participant {
+            participant.vote = vote;
+        }
+    }
+}
+
+/// Bounds the wait for the members of a round.
+pub(super) struct Patience {
+    /// The last round that has ended.
+    round: Option<u64>,
+    since: Instant,
+    warnings: u32,
+}
+
+impl Patience {
+    pub(super) fn new() -> Self {
+        Self { round: None, since: Instant::now(), warnings: 0 }
+    }
+
+    /// Fails if the same round has waited for too long, according to a response that has not let
+    /// the next step start.
+    pub(super) async fn check(
+        &mut self,
+        session: &Session,
+        grant: &v1::StepGrant,
+    ) -> Result<(), Error> {
+        let round = grant.last_round.as_ref().map_or(0, |round| round.number);
+        let has_moved = self.round.replace(round).is_some_and(|previous| previous != round);
+        let is_awaited = !grant.awaited_workers.is_empty() || !grant.awaited_sessions.is_empty();
+        if has_moved || !is_awaited || session.paused() || session.barrier_requested() {
+            self.since = Instant::now();
+            self.warnings = 0;
+            return Ok(());
+        }
+        let waited = self.since.elapsed();
+        let timeout = session.0.options.rounds.timeout;
+        if waited >= timeout {
+            return Err(Error::RoundTimeout { members: awaited(session, grant).await, timeout });
+        }
+        if waited >= WARNING_INTERVAL * (self.warnings + 1) {
+            self.warnings += 1;
+            let members = awaited(session, grant).await;
+            tracing::warn!("a synchronous round has waited {} s for {members}", waited.as_secs());
+        }
+        Ok(())
+    }
+}
+
+/// Names the members that a round waits for.
+async fn awaited(session: &Session, grant: &v1::StepGrant) -> String {
+    let job = session.state().view.spec.name.clone();
+    let status = Box::pin(session.0.coordinators.brief_status(&job, true)).await;
+    let open = status.ok().flatten().unwrap_or_default().sessions;
+    let mut names = Vec::from_iter(grant.awaited_workers.iter().map(|at| format!("worker-{at}")));
+    for id in &grant.awaited_sessions {
+        let known = open.iter().find(|other| other.session == *id);
+        names.push(known.map_or_else(|| format!("session {id}"), |known| known.name.clone()));
+    }
+    if names.len() > NAMES_MAX {
+        let others = names.split_off(NAMES_MAX).len();
+        names.push(format!("and {others} more"));
+    }
+    names.join(", ")
+}
