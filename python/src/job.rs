@@ -245,6 +245,47 @@ impl Job {
         Ok(dense_arrays(py, values))
     }
 
+    fn is_in_fixed_round(&self, py: Python<'_>) -> PyResult<bool> {
+        self.with_state(py, |_, state| state.is_in_fixed_round())
+    }
+
+    /// See [`StepState::averaged_norm`].
+    fn averaged_norm<'py>(
+        &self,
+        py: Python<'py>,
+        tables: Vec<(String, KeysIn<'py>, FloatsIn<'py>)>,
+        dense: Vec<(usize, FloatsIn<'py>)>,
+    ) -> PyResult<f64> {
+        let tables = tables
+            .into_iter()
+            .map(|(name, keys, gradient)| (name, to_keys(&keys), to_vec(&gradient)));
+        let tables = Vec::from_iter(tables);
+        let dense = Vec::from_iter(dense.iter().map(|(index, values)| (*index, to_vec(values))));
+        self.with_state(py, move |job, state| {
+            let table = |(name, keys, gradient): (String, _, _)| {
+                Ok(TableGradient { table: job.existing_table(&name)?, keys, gradient })
+            };
+            let tables = tables.into_iter().map(table).collect::<Result<_>>()?;
+            state.averaged_norm(tables, dense)
+        })
+    }
+
+    fn report_overflow(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_state(py, |_, state| state.report_overflow())
+    }
+
+    fn has_round_overflowed(&self, py: Python<'_>) -> PyResult<bool> {
+        self.with_state(py, |_, state| state.has_round_overflowed())
+    }
+
+    fn finish_pass(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_state(py, |_, state| state.finish_pass())
+    }
+
+    fn leave_rounds(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_state(py, |_, state| state.leave_rounds())
+    }
+
     /// See [`StepState::repeat_batch`]. Returns true if the next step is void.
     fn repeat_batch(&self, py: Python<'_>) -> PyResult<bool> {
         self.with_state(py, |_, state| {
@@ -271,8 +312,8 @@ impl Job {
         })
     }
 
-    /// Lets other workers continue without this one, and returns the current dense values. Returns
-    /// `None` during a loader's step, which has its own.
+    /// Announces a break, and returns the current dense values. Returns `None` during a loader's
+    /// step, which has its own.
     fn refresh<'py>(&self, py: Python<'py>) -> PyResult<Option<Vec<Array<'py, f32>>>> {
         let values = self.with_state(py, |_, state| {
             if state.has_step() {

@@ -60,7 +60,7 @@ fn main() -> Result<()> {
             step.embedding("item_id").matmul(&negatives.tr()).square().mean(Kind::Float);
         let loss = cross_entropy(&predict(&net, &step), &step) + similarity * 0.1;
         let mut grads = step.backward(&loss)?; // Consumes the step. Runs on this thread.
-        grads.clip_norm(10.0);
+        grads.clip_norm(10.0)?;
         grads.push()?; // Queues the push. Errors surface in `next()`.
     }
     let report =

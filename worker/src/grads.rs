@@ -10,7 +10,7 @@ use crate::{Result, engine};
 #[derive(Debug)]
 pub struct Grads {
     inner: engine::Step,
-    /// `None` if the step is skipped because its loss was not finite.
+    /// `None` if the step is skipped, because its loss or another member's step is not finite.
     step: Option<StepGradients>,
 }
 
@@ -96,14 +96,36 @@ impl Grads {
         }
     }
 
-    /// Scales all gradients so that [`Grads::norm`] is at most `norm_max`, like PyTorch's
+    /// Scales all gradients so that their norm is at most `norm_max`, like PyTorch's
     /// `clip_grad_norm_`. Returns the norm before clipping.
-    pub fn clip_norm(&mut self, norm_max: f64) -> f64 {
-        let norm = self.norm();
-        if norm > norm_max {
+    ///
+    /// In a round without backup workers, this waits for the other members, and uses the norm of
+    /// their mean gradient. If that of any member is not finite, the norm is infinite and all skip
+    /// the step. In other modes, it uses [`Grads::norm`].
+    ///
+    /// # Errors
+    /// Fails if a member of the round does not come, or the cluster is unreachable.
+    pub fn clip_norm(&mut self, norm_max: f64) -> Result<f64> {
+        let own_norm = self.norm();
+        let norm = match &self.step {
+            // Otherwise, `push` tells the other members.
+            Some(step) if self.inner.is_in_fixed_round() && own_norm.is_finite() => {
+                let tables = step.tables.iter().map(|own| TableGradient {
+                    table: own.table.clone(),
+                    keys: own.keys.clone(),
+                    gradient: own.gradient.clone(),
+                });
+                let dense = step.dense.iter().map(|(_, id, gradient)| Ok((*id, floats(gradient)?)));
+                self.inner.averaged_norm(tables.collect(), dense.collect::<Result<_>>()?)?
+            }
+            _ => own_norm,
+        };
+        if norm.is_finite() && norm > norm_max {
             self.scale(norm_max / norm);
+        } else if !norm.is_finite() && own_norm.is_finite() {
+            self.step = None;
         }
-        norm
+        Ok(norm)
     }
 
     /// Queues the gradients to be pushed in the background. Errors from the push are returned by a

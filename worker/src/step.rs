@@ -33,7 +33,7 @@ use crate::{Error, Job, Result, Schema, TableHandle, engine};
 /// let ratings = (users * items).sum_dim_intlist(1, false, Kind::Float); // [batch]
 /// let loss = ratings.mse_loss(&step.labels(), Reduction::Mean);
 /// let mut grads = step.backward(&loss)?;
-/// grads.clip_norm(10.0);
+/// grads.clip_norm(10.0)?;
 /// grads.push()?;
 /// # Ok(())
 /// # }

@@ -10,7 +10,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use downpour_client::RoundOptions;
 use downpour_core::protocol::consistency::Consistency;
+use downpour_core::protocol::dedup::TRACKED_SESSIONS_MAX;
+use downpour_core::protocol::roster::Membership;
 use downpour_core::setting::Setting;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -28,6 +31,9 @@ pub struct JobOptions {
     /// The index of this worker, which is then listed as `worker-<index>`. Worker 0 is the chief.
     /// Default: 0.
     pub worker: Option<usize>,
+    /// The number of workers. Rounds without backup workers then wait for each of them, also before
+    /// its first step and between two loops. Default: only for those that are in a loop.
+    pub workers: Option<usize>,
     /// The number of shards of a new job. An existing or resumed job keeps its own, which only
     /// `psctl job reshard` changes. Default: 64.
     pub shards: Option<u32>,
@@ -48,6 +54,8 @@ pub struct JobOptions {
     pub staleness_correction: bool,
     /// The seconds that a pull or the acknowledgment of a push may take. Default: 60.
     pub timeout: f64,
+    /// The seconds that a round without backup workers waits for a member. Default: 1800.
+    pub round_timeout: f64,
     /// Whether to delete an existing job and start from scratch. Checkpoints are kept but not
     /// loaded. The chief resets the job once the previous workers have exited, and the others then
     /// join it. Default: false.
@@ -75,6 +83,7 @@ impl Default for JobOptions {
     fn default() -> Self {
         Self {
             worker: None,
+            workers: None,
             shards: None,
             replicas: None,
             min_in_sync: None,
@@ -83,6 +92,7 @@ impl Default for JobOptions {
             compression: "auto".into(),
             staleness_correction: true,
             timeout: JobBuilder::DEADLINE_DEFAULT.as_secs_f64(),
+            round_timeout: RoundOptions::default().timeout.as_secs_f64(),
             fresh: false,
             checkpoints: None,
             checkpoint_every: "10m".into(),
@@ -104,7 +114,28 @@ impl JobOptions {
         self.warm_start()?;
         self.consistency()?;
         self.compression()?;
+        self.rounds()?;
         self.timeout().map(drop)
+    }
+
+    pub(crate) fn rounds(&self) -> Result<RoundOptions> {
+        let timeout = Duration::try_from_secs_f64(self.round_timeout)
+            .map_err(|error| invalid("round_timeout", error))?;
+        let worker = self.worker.unwrap_or(0);
+        let membership = match self.workers {
+            None | Some(1) => None,
+            Some(workers) if worker < workers && workers <= TRACKED_SESSIONS_MAX => {
+                Some(Membership { worker: worker as u32, workers: workers as u32 })
+            }
+            Some(workers) => {
+                let problem = format!(
+                    "{workers} is out of range; it must be above the worker's index, {worker}, and \
+                     at most {TRACKED_SESSIONS_MAX}"
+                );
+                return Err(invalid("workers", problem));
+            }
+        };
+        Ok(RoundOptions { membership, timeout })
     }
 
     pub(crate) fn checkpoints(&self) -> Result<Option<Checkpoints>> {

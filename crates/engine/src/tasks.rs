@@ -159,6 +159,8 @@ struct State {
     /// True while no new task may be taken, so that a checkpoint barrier contains only complete
     /// tasks.
     suspended: bool,
+    /// False until the lease loop has first allowed tasks.
+    has_begun: bool,
     /// The 95th percentile of recent step times, in microseconds.
     step_us: u64,
     /// The session that completed the last task of the last epoch.
@@ -311,6 +313,7 @@ impl Tasks {
             starved: false,
             closed: false,
             suspended: true,
+            has_begun: false,
             step_us: 0,
             finished_by: view.finished_by,
             samples: view.samples,
@@ -335,10 +338,12 @@ impl Tasks {
     pub(crate) fn try_next(&self) -> Option<NextTask> {
         let mut state = self.state();
         loop {
-            if state.closed || state.suspended {
+            // A worker that seemed to have no task would leave the first round to the others.
+            if state.closed || (state.suspended && state.has_begun) {
                 return None;
             }
-            match state.leases.take() {
+            let granted = if state.suspended { Grant::Wait } else { state.leases.take() };
+            match granted {
                 Grant::Task { epoch, position } => {
                     self.wake_lease_loop.notify_one();
                     return Some(state.task(epoch, position));
@@ -563,7 +568,10 @@ impl Tasks {
     }
 
     fn set_suspended(&self, suspended: bool) {
-        self.state().suspended = suspended;
+        let mut state = self.state();
+        state.suspended = suspended;
+        state.has_begun = true;
+        drop(state);
         self.granted.notify_all();
     }
 

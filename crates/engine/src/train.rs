@@ -24,6 +24,7 @@ mod pulled_rows;
 mod reader;
 mod replay;
 mod report;
+mod rounds;
 mod sharing;
 mod step;
 mod step_state;
@@ -457,6 +458,7 @@ impl Steps {
             own_pushes: replays.then(|| job.in_flight().clone()),
             keys_in_flight: replayer.map(|replayer| replayer.lock().keys_in_flight()),
             asynchrony: job.asynchrony().clone(),
+            known_progress: context.known_progress.clone(),
             is_duplex: overlap.is_some() && job.network().is_remote(),
             compresses: context.compresses,
             prepared,

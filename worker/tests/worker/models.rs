@@ -28,7 +28,7 @@ fn running_statistics_are_shared_and_match_a_local_layer() {
         let logits = shared.forward_t(&step.dense(), train).sum_dim_intlist(1, false, Kind::Float);
         let loss = models::loss(&logits, &step).unwrap();
         let mut grads = step.backward(&loss).unwrap();
-        grads.clip_norm(1e-3);
+        grads.clip_norm(1e-3).unwrap();
         grads.push().unwrap();
     }
     job.finish().unwrap();

@@ -58,7 +58,7 @@ fn train_once(cluster: &TestCluster, job: &str, data: &str) -> (String, Vec<f32>
             tch::Reduction::Mean,
         );
         let mut grads = step.backward(&loss).unwrap();
-        grads.clip_norm(1.0);
+        grads.clip_norm(1.0).unwrap();
         grads.push().unwrap();
     }
     let mut weights: Vec<f32> = vars.variables().into_values().flat_map(|t| floats(&t)).collect();
@@ -167,7 +167,9 @@ fn gradients_clip_and_scale_and_dropped_step_is_skipped() {
         }
         let loss = step.embedding("a").sum(Kind::Float) * 2.0;
         let mut grads = step.backward(&loss).unwrap();
-        assert!((grads.clip_norm(f64::from(clock as u32) + 1.0) - wanted_norm).abs() < 1e-6);
+        assert!(
+            (grads.clip_norm(f64::from(clock as u32) + 1.0).unwrap() - wanted_norm).abs() < 1e-6
+        );
         grads.scale(0.5);
         grads.push().unwrap();
     }

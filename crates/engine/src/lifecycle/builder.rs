@@ -94,6 +94,7 @@ impl JobBuilder {
     /// Fails as [`JobOptions::check`] does.
     pub fn options(mut self, options: &JobOptions) -> Result<Self> {
         self.session.deadline = options.timeout()?;
+        self.session.rounds = options.rounds()?;
         if let Some(index) = options.worker {
             self.session.name = session_name(index);
         }

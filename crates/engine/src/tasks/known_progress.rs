@@ -11,6 +11,8 @@ pub(crate) struct KnownProgress {
     /// The sample weights that the next push brings to the job.
     unpushed: JobProgress,
     manual_step: Weak<()>,
+    /// Whether the round of the last push was skipped, because another member overflowed.
+    has_overflowed: bool,
 }
 
 impl KnownProgress {
@@ -62,7 +64,20 @@ impl KnownProgress {
         if !is_counted {
             self.job = self.job.plus(added);
         }
+        self.has_overflowed = false;
         added
+    }
+
+    /// Records that another member's overflow has voided the last push. As on that member, its
+    /// weights count with the next push, and so do the samples of a loop that `has_tasks`.
+    pub(crate) fn retract(&mut self, added: JobProgress, has_tasks: bool) {
+        let samples = if has_tasks { added.samples } else { 0 };
+        self.unpushed = self.unpushed.plus(JobProgress { steps: 0, samples, ..added });
+        self.has_overflowed = true;
+    }
+
+    pub(crate) fn has_overflowed(&self) -> bool {
+        self.has_overflowed
     }
 }
 

@@ -5,12 +5,14 @@ use std::time::SystemTime;
 
 use downpour_client::{Clock, DenseCache, PullOptions, PullPosition, Ramp, Slot, StepInfo};
 use downpour_core::id::VariableId;
+use downpour_core::protocol::roster::Presence;
 use downpour_features::Encoded;
 use downpour_node::trace::Span;
 
 use super::covered::Covered;
 use super::metrics_log::MetricsLogger;
 use super::pipeline::{Push, PushStats, clock_after};
+use super::rounds::Member;
 use super::step::{Context, GradientSource, NOT_FINITE};
 use super::{OnNonFinite, traces};
 use crate::Result;
@@ -24,7 +26,8 @@ use crate::tasks::TrainProgress;
 /// [`Job::manual_loop`]. Each step sees all of this worker's earlier pushes.
 ///
 /// The loop follows the job's consistency mode, pauses and checkpoint barriers. In a synchronous
-/// round with backup workers, a contribution that arrives late is dropped.
+/// round with backup workers, a contribution that arrives late is dropped. Without backup workers,
+/// the others wait for this one until it calls [`ManualLoop::finish`] or leaves the job.
 pub struct ManualLoop {
     job: Job,
     pub(super) context: Context,
@@ -190,7 +193,11 @@ impl ManualLoop {
         let batch = &Encoded::default();
         let source = GradientSource { clock: self.clock, progress: 0.0, samples, batch };
         span.int("downpour.step", self.clock).int("downpour.samples", samples);
-        match self.context.check(source, loss, table_gradients, dense_gradients)? {
+        let checked = self.context.check(source, loss, table_gradients, dense_gradients);
+        if !matches!(checked, Ok(Some(_))) {
+            self.report_overflow()?;
+        }
+        match checked? {
             Some(push) => {
                 let span = Span::client(&span.traceparent(), "push");
                 let push = self.context.cover(push, covered, samples);
@@ -221,29 +228,94 @@ impl ManualLoop {
         self.dense.values(variable)
     }
 
-    /// Lets other workers continue without this one until its next pull or push. Call this before
-    /// a long break, such as an evaluation, and at the end of training.
+    /// Returns true if the current step is in a round that waits for all of its members.
+    ///
+    /// # Errors
+    /// Fails as [`ManualLoop::pull`] does.
+    pub fn is_in_fixed_round(&mut self) -> Result<bool> {
+        Ok(self.run(Self::start_step)?.is_in_fixed_round())
+    }
+
+    /// See [`Step::averaged_norm`](super::Step::averaged_norm).
+    ///
+    /// # Errors
+    /// Fails if a member does not come, or the cluster is unreachable.
+    pub fn averaged_norm(
+        &mut self,
+        table_gradients: Vec<TableGradient>,
+        dense_gradients: Vec<(VariableId, Vec<f32>)>,
+    ) -> Result<f64> {
+        let gradients = Push::for_measuring(table_gradients, dense_gradients);
+        if !self.is_in_fixed_round()? {
+            return Ok(gradients.norm());
+        }
+        self.run(async |this| this.member().measure(&gradients).await)
+    }
+
+    /// See [`Step::report_overflow`](super::Step::report_overflow).
+    ///
+    /// # Errors
+    /// Fails as [`ManualLoop::averaged_norm`] does.
+    pub fn report_overflow(&mut self) -> Result<()> {
+        if self.is_in_fixed_round()? {
+            self.grant = None;
+            self.run(async |this| this.member().report_overflow().await)?;
+        }
+        Ok(())
+    }
+
+    fn member(&mut self) -> Member<'_> {
+        Member { clocks: &mut self.clocks, session: &self.context.session, has_tasks: false }
+    }
+
+    /// Announces a long break, such as an evaluation. Rounds without backup workers wait for this
+    /// worker meanwhile. In other modes, the others continue until its next pull or push.
     ///
     /// # Errors
     /// Fails if the servers are unreachable.
     pub fn pause(&mut self) -> Result<()> {
+        if self.clocks.has_fixed_rounds() { self.interrupt() } else { self.leave(Presence::Away) }
+    }
+
+    /// Announces that this worker has no batch left, so that the others continue without it. If it
+    /// has [declared them](crate::options::JobOptions::workers), its next step in a round waits
+    /// until they have finished too.
+    ///
+    /// # Errors
+    /// Fails if the servers are unreachable.
+    pub fn finish(&mut self) -> Result<()> {
+        self.leave(Presence::Finished)
+    }
+
+    pub(super) fn leave(&mut self, presence: Presence) -> Result<()> {
+        self.interrupt()?;
+        self.run(async |this| Ok(this.clocks.leave_as(presence).await?))
+    }
+
+    fn interrupt(&mut self) -> Result<()> {
         self.grant = None;
         self.slot = None;
         self.span = None;
         drop(self.open_step.take());
-        self.context.metrics.lock().write_due(&self.context.session, true)?;
-        self.run(async |this| Ok(this.clocks.leave().await?))
+        self.context.metrics.lock().write_due(&self.context.session, true)
     }
 
     fn send(&mut self, push: &Push, grant: &StepInfo, span: &Span) -> Result<()> {
         let session = self.context.session.clone();
         let round = grant.round(&session.state().view);
-        // A stop signal must not interrupt this call, or only some shards would get the push.
-        let sent = push.send(&session, (round.as_ref(), false), true, self.pulled.clone(), span);
-        let ticket = self.job.cluster().block_on(sent)?;
+        let pulled = self.pulled.clone();
         self.grant = None;
-        let outcome = self.run(async |_| Ok(ticket?.await?.applied_to_known_keys()?))?;
-        self.clocks.finish_step(round.as_ref().map(|round| round.number), outcome.late());
+        let outcome = if grant.is_in_fixed_round() {
+            let progress = self.context.known_progress.clone();
+            self.run(async |this| this.member().update(push, true, &pulled, span, &progress).await)?
+        } else {
+            // A stop signal must not interrupt this call, or only some shards would get the push.
+            let sent = push.send(&session, (round.as_ref(), false), true, pulled, span);
+            let ticket = self.job.cluster().block_on(sent)?;
+            let outcome = self.run(async |_| Ok(ticket?.await?.applied_to_known_keys()?))?;
+            self.clocks.finish_step(round.as_ref().map(|round| round.number), outcome.late());
+            outcome
+        };
         let stats = PushStats::new(&outcome, Some(0), grant.ahead, round.is_some());
         self.context.metrics.lock().acknowledged(&[stats]);
         self.job.warn_of_staleness();
@@ -261,7 +333,12 @@ impl ManualLoop {
         if grant.counted == Some(false) {
             tracing::debug!(clock = self.clock, "dropped a contribution that missed its round");
         }
-        if session.paused() || session.barrier_requested() {
+        if grant.is_in_fixed_round() {
+            // The worker stays a member. At a barrier, it stops only before its push.
+            if session.paused() {
+                session.resumed().await;
+            }
+        } else if session.paused() || session.barrier_requested() {
             self.clocks.leave().await?;
             session.resumed().await;
             grant = self.clocks.start_step().await?;

@@ -18,12 +18,16 @@
 //! Other workers wait for this one only while it has work: when it has no task or is paused, it
 //! leaves the clock table.
 //!
+//! A round without backup workers has fixed members (`rounds`). It ends with a push, not with a
+//! skipped step, and a worker leaves it only when it has no batch.
+//!
 //! A step outside a round also waits for a slot of the job's ramp, and holds it until its push is
 //! acknowledged. A step without a push passes its slot on, because its gradients may accumulate.
 //!
 //! A checkpoint barrier contains only complete steps: no new step starts, and the session reaches
 //! the barrier once none is open. With a task queue it contains only complete tasks, which
-//! `job::tasks` ensures.
+//! `job::tasks` ensures. Otherwise a fixed round stops at its push, because a member that started
+//! no step might keep the others from finishing theirs.
 
 mod scheduler;
 
@@ -33,13 +37,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use downpour_client::{
-    Clock, DenseCache, DenseTensor, MarkedShards, PullOptions, PullPosition, PushBatch,
-    PushOutcome, PushTicket, Ramp, RowGradients, Session, SharedFloats, Slot, StepRound, WorkGuard,
+    Clock, DenseCache, DenseTensor, Error as ClientError, MarkedShards, PullOptions, PullPosition,
+    PushBatch, PushOutcome, PushTicket, Ramp, RowGradients, Session, SharedFloats, Slot, StepInfo,
+    StepRound, WorkGuard,
 };
 use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::PushRate;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_core::protocol::progress::JobProgress;
+use downpour_core::protocol::roster::Presence;
 use downpour_node::trace::Span;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
@@ -51,13 +57,14 @@ use super::covered::Covered;
 use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
 use super::replay::{Basis, KeysInFlight, Receipt};
+use super::rounds::Member;
 use super::traces;
 use crate::Result;
 use crate::asynchrony::Asynchrony;
 use crate::batch::{PreparedBatch, UniqueKeys, pull};
 use crate::connection::{InFlight, InFlightGuard, with_session_error};
 use crate::spec::TableHandle;
-use crate::tasks::StepEnd;
+use crate::tasks::{KnownProgress, StepEnd};
 use crate::variables::LrScales;
 pub(super) use scheduler::clock_after;
 use scheduler::{Conditions, Scheduler};
@@ -84,6 +91,8 @@ pub(crate) struct LoadedBatch {
     pub(crate) job_progress: JobProgress,
     /// Whether the step contributes to a synchronous round.
     pub(crate) is_in_round: bool,
+    /// Whether that round waits for all of its members.
+    pub(crate) is_in_fixed_round: bool,
     /// The start of the pull.
     pub(crate) started: Instant,
     /// How much earlier the pull could have started if the batch had been read.
@@ -126,6 +135,10 @@ pub(crate) enum Command {
         traceparent: Bytes,
         reply: oneshot::Sender<Result<Vec<f32>>>,
     },
+    /// Finds the norm of the mean gradient of a fixed round. The step stays open.
+    Measure(Box<Push>, oneshot::Sender<Result<f64>>),
+    /// Makes all members of a fixed round skip their steps. This one stays open.
+    ReportOverflow(oneshot::Sender<Result<()>>),
     /// Ends a step and pushes its gradients.
     Push(Arc<Push>, InFlightGuard),
     /// Ends the step with this clock without a push.
@@ -169,6 +182,7 @@ pub(crate) struct TrainPipeline {
     /// Set together with `own_pushes`.
     pub(crate) keys_in_flight: Option<KeysInFlight>,
     pub(crate) asynchrony: Arc<Mutex<Asynchrony>>,
+    pub(crate) known_progress: Arc<Mutex<KnownProgress>>,
     /// Whether a pull may overtake the last push at depth 1, if the job has other workers.
     pub(crate) is_duplex: bool,
     pub(crate) compresses: bool,
@@ -221,6 +235,7 @@ struct OpenStep {
     slot: Option<Slot>,
     /// Set if the step contributes to a synchronous round.
     round: Option<Contribution>,
+    is_in_fixed_round: bool,
     span: Span,
 }
 
@@ -276,12 +291,19 @@ impl TrainPipeline {
         let mut busy: Option<WorkGuard> = None;
         let mut batch_wanted = None;
         let mut read_delay = Duration::ZERO;
+        let has_tasks = self.progress.is_shared();
+        // A program that only looks at its first batch has not finished a pass over its data.
+        let mut has_made_a_pass = false;
+        let mut waited_before_step = Duration::ZERO;
         loop {
             let depth = *self.depth.borrow_and_update();
             ramp.iter_mut().for_each(|ramp| ramp.set_depth(depth as u32));
             // An evaluation does not train, so it ignores clocks.
             let ignores_clocks = self.dense_once || clocks.is_idle();
-            let at_barrier = step_barriers && self.session.barrier_requested();
+            let is_fixed = !ignores_clocks && clocks.has_fixed_rounds();
+            let guards_steps = step_barriers && !is_fixed;
+            busy.take_if(|_| is_fixed);
+            let at_barrier = guards_steps && self.session.barrier_requested();
             let is_alone = self.asynchrony.lock().is_alone();
             let overtakes = self.is_duplex && !is_alone && ignores_clocks && !pushes.is_empty();
             let depth = if overtakes { depth.max(2) } else { depth };
@@ -290,7 +312,7 @@ impl TrainPipeline {
                 at_barrier,
                 job_paused: self.session.paused(),
                 tasks_suspended: self.progress.is_suspended(),
-                busy: busy.is_some(),
+                busy: busy.is_some() || is_fixed,
                 lookups: lookups.len(),
                 depth,
             });
@@ -302,13 +324,19 @@ impl TrainPipeline {
             if plan.exhausted {
                 self.ready = None;
             }
-            if plan.done || (plan.idle && !ignores_clocks) {
+            if plan.done {
+                // Tasks end for all workers at once, so nobody goes on without this one.
+                let has_finished = has_made_a_pass && !has_tasks;
+                let presence = if has_finished { Presence::Finished } else { Presence::Expected };
+                if !self.dense_once {
+                    clocks.leave_as(presence).await?;
+                }
+                return Ok(finished);
+            }
+            if plan.idle && !ignores_clocks && (plan.starved || !is_fixed) {
                 // Leave the clock table while waiting for other workers or the operator. If they
                 // waited for this worker in turn, the epoch or the job would never end.
-                clocks.leave().await?;
-            }
-            if plan.done {
-                return Ok(finished);
+                clocks.leave_as(Presence::Away).await?;
             }
             if plan.idle {
                 busy = None;
@@ -327,7 +355,8 @@ impl TrainPipeline {
                 };
                 let ramp = ramp.as_ref().filter(|_| round.is_none());
                 let slot = spare_slot.take().or_else(|| ramp.map(Ramp::request));
-                let permission = (grant.ahead, round, slot);
+                waited_before_step = clocks.waited();
+                let permission = (grant, round, slot);
                 let options = self.pull_options(span.traceparent());
                 let wanted = (cache, basis, PullOptions { progress: !self.dense_once, ..options });
                 pulls.push_back(load(session, work, read_delay, permission, wanted, span));
@@ -347,13 +376,16 @@ impl TrainPipeline {
                         scheduler.on_batch(prepared);
                     }
                     Some(ReaderEvent::Pause) => scheduler.on_pause(),
-                    None => scheduler.on_end(),
+                    None => {
+                        has_made_a_pass = true;
+                        scheduler.on_end();
+                    }
                 },
                 Ok(()) = self.depth.changed(), if plan.more_batches => {}
                 () = self.session.resumed(), if plan.blocked => {}
                 // React to a barrier request even while waiting for the next batch.
-                () = self.session.wait_for_barrier_request(), if step_barriers && busy.is_some() && !at_barrier => {}
-                taken = self.session.start_work(), if step_barriers && plan.may_start && busy.is_none() => busy = Some(taken?),
+                () = self.session.wait_for_barrier_request(), if guards_steps && busy.is_some() && !at_barrier => {}
+                taken = self.session.start_work(), if guards_steps && plan.may_start && busy.is_none() => busy = Some(taken?),
                 () = closed(self.ready.as_ref()), if plan.more_batches => scheduler.on_end(),
                 Some(loaded) = pulls.next() => {
                     let (mut loaded, step): (LoadedBatch, OpenStep) = loaded?;
@@ -368,15 +400,29 @@ impl TrainPipeline {
                 command = self.commands.recv(), if plan.poll_commands => match command {
                     None => scheduler.on_commands_closed(),
                     Some(Command::Skip(clock)) => {
-                        if let Some(OpenStep { number, batch, since, round, slot, .. }) = scheduler.on_skip(clock) {
+                        if let Some(OpenStep { number, batch, since, round, slot, is_in_fixed_round, .. }) = scheduler.on_skip(clock) {
                             keys_in_flight.iter_mut().for_each(|keys| keys.skip(number));
                             // A pull that has begun may be waiting for this very slot.
                             spare_slot = slot.filter(|_| pulls.is_empty());
-                            clocks.finish_step(round.map(|one| one.round.number), true);
+                            if !is_in_fixed_round {
+                                clocks.finish_step(round.map(|one| one.round.number), true);
+                            }
                             self.progress.complete(number, batch, since.elapsed());
                         }
                     }
+                    Some(Command::Measure(gradients, reply)) => {
+                        let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
+                        let norm = Box::pin(member.measure(&gradients)).await;
+                        _ = reply.send(with_session_error(&self.session, norm).await);
+                    }
+                    Some(Command::ReportOverflow(reply)) => {
+                        has_made_a_pass = true;
+                        let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
+                        let reported = member.report_overflow().await;
+                        _ = reply.send(with_session_error(&self.session, reported).await);
+                    }
                     Some(Command::Push(push, in_flight)) => {
+                        has_made_a_pass = true;
                         let Some(mut step) = scheduler.on_push(push.clock) else { continue };
                         step.batch.end = StepEnd::Pushed { held: push.held };
                         // Submit pushes one at a time to keep them in step order.
@@ -391,9 +437,22 @@ impl TrainPipeline {
                         let is_too_late = is_marked && kept_tasks.is_none();
                         let push = if is_too_late { push.without_gradients().into() } else { push };
                         let pulled = step.pulled.clone();
+                        let receipt = replays.then(|| push.receipt.clone());
+                        if step.is_in_fixed_round {
+                            // No other step is open, so nothing else needs this task meanwhile.
+                            let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
+                            let outcome = member.update(&push, is_marked, &pulled, &span, &self.known_progress).await;
+                            let outcome = std::future::ready(Ok(step.span.check(span.check(outcome))?));
+                            let mut step = acknowledged((outcome, span), step, receipt, in_flight, kept_tasks).await?;
+                            // The wait for other members would hide which of them is slow.
+                            step.elapsed = step.elapsed.saturating_sub(clocks.waited() - waited_before_step);
+                            keys_in_flight.iter_mut().for_each(|keys| keys.acknowledge(step.number));
+                            let counted = scheduler.on_acknowledged(step, false);
+                            finished.extend(counted.map(|step| self.complete_step(step)));
+                            continue;
+                        }
                         let sent = push.send(&self.session, round, is_marked, pulled, &span).await;
                         let ticket = step.span.check(span.check(sent))?;
-                        let receipt = replays.then(|| push.receipt.clone());
                         pushes.push(acknowledged((ticket, span), step, receipt, in_flight, kept_tasks));
                     }
                     Some(Command::Lookup { table, keys, traceparent, reply }) => {
@@ -549,7 +608,7 @@ async fn load(
     session: Session,
     PendingBatch { number, prepared, retry }: PendingBatch,
     read_delay: Duration,
-    (ahead, round, slot): (u64, Option<StepRound>, Option<Slot>),
+    (grant, round, slot): (StepInfo, Option<StepRound>, Option<Slot>),
     (mut dense, mut basis, options): (Option<DenseCache>, Option<Basis>, PullOptions<'static>),
     span: Span,
 ) -> Result<(LoadedBatch, OpenStep)> {
@@ -574,7 +633,20 @@ async fn load(
     let is_in_round = round.is_some();
     let pulled = Arc::new(pulled);
     let since = Instant::now();
-    let step = OpenStep { pulled, is_replayed, number, batch, since, ahead, slot, round, span };
+    let ahead = grant.ahead;
+    let is_in_fixed_round = grant.is_in_fixed_round();
+    let step = OpenStep {
+        pulled,
+        is_replayed,
+        number,
+        batch,
+        since,
+        ahead,
+        slot,
+        round,
+        is_in_fixed_round,
+        span,
+    };
     let finished = Vec::new();
     let loaded = LoadedBatch {
         clock: 0,
@@ -585,6 +657,7 @@ async fn load(
         basis,
         job_progress,
         is_in_round,
+        is_in_fixed_round,
         started,
         read_delay,
         finished,
@@ -595,13 +668,16 @@ async fn load(
 
 /// Waits until the push of `step` is acknowledged.
 async fn acknowledged(
-    (ticket, push_span): (PushTicket, Span),
+    (ticket, push_span): (
+        impl Future<Output = std::result::Result<PushOutcome, ClientError>>,
+        Span,
+    ),
     step: OpenStep,
     receipt: Option<Arc<Receipt>>,
     in_flight: InFlightGuard,
     _kept_tasks: Option<Arc<()>>,
 ) -> Result<AckedStep> {
-    let OpenStep { number, batch, since, ahead, slot, round, span, pulled, is_replayed } = step;
+    let OpenStep { number, batch, since, ahead, slot, round, span, pulled, is_replayed, .. } = step;
     let outcome = ticket.await.and_then(PushOutcome::applied_to_known_keys);
     let outcome = span.check(push_span.check(outcome))?;
     drop(slot);

@@ -17,16 +17,16 @@ use downpour_node::trace::Span;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use super::OnNonFinite;
 use super::covered::Covered;
 use super::loss_check::LossCheck;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
 use super::pulled_rows::PulledRows;
 use super::replay::PushReplayer;
+use super::{OnNonFinite, STOP_GRACE};
 use crate::asynchrony::Asynchrony;
 use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, TableGradient};
-use crate::connection::InFlight;
+use crate::connection::{Connection, InFlight};
 use crate::job::Job;
 use crate::spec::{Layout, TableHandle};
 use crate::tasks::KnownProgress;
@@ -67,6 +67,7 @@ pub struct Step {
     /// The number of batches, up to this one, that the step's push does not cover.
     pub(super) held: usize,
     is_scored: bool,
+    is_in_fixed_round: bool,
     guard: StepGuard,
 }
 
@@ -98,6 +99,7 @@ pub(crate) struct Context {
     pub(crate) skipped: Mutex<Vec<u64>>,
     pub(crate) in_flight: InFlight,
     pub(crate) session: Session,
+    pub(super) connection: Connection,
     /// `None` if steps use exactly the pulled values: in order, in an evaluation, and in a
     /// manual loop.
     pub(crate) replayer: Option<Mutex<PushReplayer>>,
@@ -135,6 +137,7 @@ impl Context {
     pub(super) fn new(job: &Job, metrics: Option<MetricsLogger>, policy: OnNonFinite) -> Self {
         Self {
             session: job.session().clone(),
+            connection: job.connection().clone(),
             replayer: None,
             asynchrony: job.asynchrony().clone(),
             pulled_rows: Mutex::default(),
@@ -349,6 +352,7 @@ impl Step {
             place,
             held: 0,
             is_scored,
+            is_in_fixed_round: loaded.is_in_fixed_round,
             order,
             guard,
         }
@@ -435,8 +439,6 @@ impl Step {
             let keys = keys.to_vec();
             let traceparent = self.guard.span.traceparent();
             let command = Command::Lookup { table: table.clone(), keys, traceparent, reply };
-            let loop_ended =
-                || Error::usage("the loop of this step has ended; `Steps::next` returns the cause");
             self.guard.commands.blocking_send(command).map_err(|_| loop_ended())?;
             let rows = response.blocking_recv().map_err(|_| loop_ended())??;
             self.guard.context.keep_pulled(&tables, std::slice::from_ref(&rows));
@@ -452,7 +454,65 @@ impl Step {
     /// A non-finite loss is handled by the loop's [`OnNonFinite`] policy: this either fails with
     /// [`Error::NonFinite`] or returns false, in which case the step must be dropped.
     pub fn check_loss(&self, loss: f64) -> Result<bool> {
-        self.guard.span.check(self.guard.context.check_loss(self.source(), loss))
+        let checked = self.guard.context.check_loss(self.source(), loss);
+        if !loss.is_finite() {
+            self.report_overflow()?;
+        }
+        self.guard.span.check(checked)
+    }
+
+    /// Returns true if the step is in a round that waits for all of its members, as in `sync` mode.
+    #[must_use]
+    pub fn is_in_fixed_round(&self) -> bool {
+        self.is_in_fixed_round
+    }
+
+    /// Returns the L2 norm of the mean of the gradients that the members of a
+    /// [fixed round](Step::is_in_fixed_round) pass to this method. It waits for them, and changes
+    /// nothing. The norm is infinite if any member's gradient is not finite.
+    ///
+    /// The arguments are those of [`Step::push`]. Variables that are not synchronous count with
+    /// this worker's gradients, as all do outside of a fixed round.
+    ///
+    /// # Errors
+    /// Fails if a member does not come, if the cluster is unreachable, or if the loop has ended.
+    pub fn averaged_norm(
+        &self,
+        table_gradients: Vec<TableGradient>,
+        dense_gradients: Vec<(VariableId, Vec<f32>)>,
+    ) -> Result<f64> {
+        let gradients = Push::for_measuring(table_gradients, dense_gradients);
+        if !self.is_in_fixed_round {
+            return Ok(gradients.norm());
+        }
+        self.ask(|reply| Command::Measure(Box::new(gradients), reply))
+    }
+
+    /// Makes the other members of a [fixed round](Step::is_in_fixed_round) skip their steps, and
+    /// waits for them. Call it before dropping a step whose gradient is not finite.
+    /// [`Step::check_loss`] and [`Step::push`] do so themselves.
+    ///
+    /// # Errors
+    /// Fails as [`Step::averaged_norm`] does.
+    pub fn report_overflow(&self) -> Result<()> {
+        if self.is_in_fixed_round { self.ask(Command::ReportOverflow) } else { Ok(()) }
+    }
+
+    /// Sends a command that waits for other workers, and returns its result.
+    fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<Result<T>>) -> Command) -> Result<T> {
+        let (reply, response) = oneshot::channel();
+        self.guard.commands.blocking_send(command(reply)).map_err(|_| loop_ended())?;
+        let cluster = self.guard.context.connection.cluster();
+        let stopped = async {
+            cluster.stop().cancelled().await;
+            tokio::time::sleep(STOP_GRACE).await;
+        };
+        cluster.block_on(async {
+            tokio::select! {
+                result = response => result.unwrap_or_else(|_| Err(loop_ended())),
+                () = stopped => Err(Error::Stopped),
+            }
+        })?
     }
 
     pub(super) fn context(&self) -> &Context {
@@ -488,6 +548,9 @@ impl Step {
             return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
         }
         let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients);
+        if !matches!(push, Ok(Some(_))) {
+            self.report_overflow()?;
+        }
         match self.guard.span.check(push)? {
             Some(push) => {
                 let push = context.cover(push, self.covered, self.covered_samples);
@@ -497,6 +560,10 @@ impl Step {
         }
         Ok(())
     }
+}
+
+fn loop_ended() -> Error {
+    Error::usage("the loop of this step has ended; `Steps::next` returns the cause")
 }
 
 impl Job {

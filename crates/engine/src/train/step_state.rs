@@ -7,8 +7,10 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use downpour_client::Clock;
 use downpour_core::hash::{mix64, salt};
 use downpour_core::id::VariableId;
+use downpour_core::protocol::roster::Presence;
 
 use super::backlog::{Backlog, Fingerprints, Undeclared};
 use super::covered::{Covered, repeated_batches};
@@ -324,7 +326,9 @@ impl StepState {
 
     /// Gives the steps back to the loader, if a validation was postponed.
     fn resume(&mut self) -> Result<()> {
-        if self.backlog.resume() { self.end_manual() } else { Ok(()) }
+        // The loader may get no further task, and then takes no step that others could wait for.
+        let manual = self.backlog.resume().then(|| self.manual.take()).flatten();
+        manual.map_or(Ok(()), |mut manual| manual.leave(Presence::Away))
     }
 
     /// Answers [`Received::Validate`].
@@ -469,7 +473,7 @@ impl StepState {
         self.rows.remove(table);
     }
 
-    /// Lets other workers continue without this one, until its next step outside a loader.
+    /// Announces a break between two steps outside a loader. See [`ManualLoop::pause`].
     ///
     /// # Errors
     /// Fails as [`ManualLoop::pause`] does.
@@ -482,7 +486,92 @@ impl StepState {
     /// # Errors
     /// Fails as [`ManualLoop::pause`] does.
     pub fn end_manual(&mut self) -> Result<()> {
-        self.manual.take().map_or(Ok(()), |mut manual| manual.pause())
+        self.manual.take().map_or(Ok(()), |mut manual| manual.leave(Presence::Expected))
+    }
+
+    /// Announces that a loop outside a loader has no batch left. See [`ManualLoop::finish`].
+    ///
+    /// # Errors
+    /// Fails as [`ManualLoop::finish`] does.
+    pub fn finish_pass(&mut self) -> Result<()> {
+        self.manual.as_mut().map_or(Ok(()), ManualLoop::finish)
+    }
+
+    /// Lets the other workers continue without this one in any mode, unless a loader is running.
+    ///
+    /// # Errors
+    /// Fails if the servers are unreachable.
+    pub fn leave_rounds(&mut self) -> Result<()> {
+        match &mut self.manual {
+            Some(manual) => manual.leave(Presence::Away),
+            None if self.backlog.is_running() => Ok(()),
+            None => {
+                let mut clocks = Clock::new(self.job.session());
+                self.job.cluster().block_on_interruptible(clocks.leave_as(Presence::Away))
+            }
+        }
+    }
+
+    /// Returns true if the current step is in a round that waits for all of its members.
+    ///
+    /// # Errors
+    /// Fails as [`ManualLoop::pull`] does.
+    pub fn is_in_fixed_round(&mut self) -> Result<bool> {
+        if let Some(step) = &self.step {
+            return Ok(step.is_in_fixed_round());
+        }
+        let has_loop =
+            self.manual.is_some() || self.job.connection().consistency().has_fixed_rounds();
+        if self.backlog.is_running() || self.is_step_void() || !has_loop {
+            return Ok(false);
+        }
+        self.manual()?.is_in_fixed_round()
+    }
+
+    /// See [`Step::averaged_norm`]. The arguments are those of [`StepState::push`].
+    ///
+    /// # Errors
+    /// Fails unless the step [is in a fixed round](StepState::is_in_fixed_round), or as
+    /// [`Step::averaged_norm`] does.
+    pub fn averaged_norm(
+        &mut self,
+        tables: Vec<TableGradient>,
+        dense: Vec<(usize, Vec<f32>)>,
+    ) -> Result<f64> {
+        if !self.is_in_fixed_round()? {
+            return Err(Error::usage("the step is not in a round without backup workers"));
+        }
+        let dense =
+            Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
+        // The servers ignore the gradients of a variable that has just been unfrozen.
+        let table_ids = tables.iter().map(|gradient| gradient.table.id());
+        let trained = table_ids.chain(dense.iter().map(|(id, _)| *id));
+        self.job.optimizers().declare_frozen(trained.map(|id| (id, false)))?;
+        if let Some(step) = &self.step {
+            return step.averaged_norm(tables, dense);
+        }
+        self.manual()?.averaged_norm(tables, dense)
+    }
+
+    /// See [`Step::report_overflow`].
+    ///
+    /// # Errors
+    /// Fails as that does.
+    pub fn report_overflow(&mut self) -> Result<()> {
+        if let Some(step) = &self.step {
+            return step.report_overflow();
+        }
+        if self.is_in_fixed_round()? { self.manual()?.report_overflow() } else { Ok(()) }
+    }
+
+    /// Waits for the round of the last push. Returns true if another member's overflow has made
+    /// all of them skip their steps.
+    ///
+    /// # Errors
+    /// Fails as [`Job::wait_for_pushes`] does.
+    pub fn has_round_overflowed(&self) -> Result<bool> {
+        self.job.wait_for_pushes()?;
+        Ok(self.job.loops().known_progress().lock().has_overflowed())
     }
 
     /// Waits for this process's pushes, then pulls the dense values.

@@ -48,7 +48,7 @@ impl Race {
             assert!(lead <= self.lead, "worker {index} leads by {lead} steps");
             applied.push(steps.weights(weights).unwrap()[index] > 0.0);
         }
-        steps.pause().unwrap();
+        steps.finish().unwrap();
         applied[0]
     }
 

@@ -59,6 +59,7 @@ impl Local {
     pub(crate) fn configure(&self, config: &mut Config) {
         config.connect.coordinators = Some(self.launch.coordinators.clone());
         config.job.worker = Some(self.launch.worker.into());
+        config.job.workers.get_or_insert_with(|| self.launch.workers.into());
         config.train.log_dir = Some(self.files.out(self.launch.worker));
     }
 

@@ -131,7 +131,11 @@ fn run(command: Command, local: Option<&Local>, stopped: &mut ExitCode) -> anyho
                 local.configure_training(&mut config);
             }
             if config.job.worker.is_none() {
-                config.job.worker = Some(downpour_local::Rank::from_env()?.index as usize);
+                let rank = downpour_local::Rank::from_env()?;
+                config.job.worker = Some(rank.index as usize);
+                if let Some(count) = rank.count.filter(|count| rank.index < *count) {
+                    config.job.workers.get_or_insert(count as usize);
+                }
             }
             *stopped = config.stopped_status.into();
             downpour::handle_signals()?;

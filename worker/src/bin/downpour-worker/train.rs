@@ -153,7 +153,7 @@ fn run_steps(setup: &Setup, config: &Config, steps: &mut Steps) -> anyhow::Resul
             grads.scale(batch_share);
         }
         if let Some(norm) = config.clip_norm {
-            grads.clip_norm(norm);
+            grads.clip_norm(norm)?;
         }
         grads.push()?;
     }

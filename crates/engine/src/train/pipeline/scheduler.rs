@@ -37,8 +37,10 @@ pub(super) struct Plan {
     pub(super) exhausted: bool,
     /// All work is finished.
     pub(super) done: bool,
-    /// No step is open and none can start, so other workers must not wait for this one.
+    /// No step is open and none can start.
     pub(super) idle: bool,
+    /// The reader has no batch until steps of this or other workers finish.
+    pub(super) starved: bool,
     /// A batch to pull now, with the grant for its step.
     pub(super) pull: Option<(PendingBatch, StepInfo)>,
     /// More batches may follow.
@@ -152,6 +154,7 @@ impl Scheduler {
             exhausted: !more_batches && all_delivered,
             done: quiescent && !has_capacity && !poll_commands && !in_round,
             idle,
+            starved,
             pull: work.map(|work| (work, self.grant.take().unwrap_or_default())),
             more_batches,
             blocked,
