@@ -92,7 +92,9 @@ impl Shard {
         contact: Contact,
     ) -> AdvanceOutcome {
         // Any mode that the client knows of must be in effect before the client joins.
-        let ready = view_version <= self.view.version && self.id == CLOCK_SHARD;
+        // The shard that replaces a sealed one would not know of this report.
+        let ready =
+            view_version <= self.view.version && self.id == CLOCK_SHARD && !self.is_sealed();
         let may_log = self
             .may_log(epoch, contact)
             .and_then(|()| ready.then_some(()).ok_or(NotServed::Retry(RetryReason::NotReady)));

@@ -571,6 +571,10 @@ impl Retrier {
             AttemptError::Fatal(error) => return Err(error),
             AttemptError::Retryable(last) => last,
         };
+        // Shard 0 defers all reports for as long as a reshard takes.
+        if watched.current().view.requests.barrier().is_some() {
+            self.deadline = Instant::now() + self.timeout;
+        }
         if Instant::now() >= self.deadline {
             return Err(Error::Deadline { what: self.what, timeout: self.timeout, last });
         }
