@@ -1,11 +1,13 @@
 //! A worker that adds 1 to the key of each record of its tasks, until it fails.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use downpour_client::{
-    Coordinators, Job, PushBatch, PushTicket, RowGradients, Session, SessionOptions, TableRows,
+    Coordinators, Job, MarkedShards, PushBatch, PushTicket, RowGradients, Session, SessionOptions,
+    TableRows,
 };
 use downpour_core::id::{ShardId, VariableId};
 use downpour_core::protocol::marks::TaskStep;
@@ -25,6 +27,8 @@ const EPOCH_TASKS: u32 = 4;
 const EPOCH_RECORDS: u64 = EPOCH_TASKS as u64 * TASK_RECORDS;
 /// A worker fails in one of this many tasks.
 const TASKS_PER_FAILURE: u64 = 5;
+/// One in this many requests asks for two tasks, to accumulate them.
+const REQUESTS_PER_GROUP: u64 = 4;
 
 /// The records, which are numbered from 0. There are more of them until [`Data::end`] is called.
 pub(super) struct Data {
@@ -34,6 +38,8 @@ pub(super) struct Data {
     /// The end of the furthest proposal or epoch that any worker has reached.
     records: Cell<u64>,
     has_ended: Cell<bool>,
+    /// The records that any worker has begun to train.
+    begun: RefCell<BTreeSet<u64>>,
 }
 
 impl Data {
@@ -42,7 +48,13 @@ impl Data {
         if !is_stream {
             plan = Plan { tasks: EPOCH_TASKS, epochs: EPOCHS_MAX, buffer_tasks: 2, ..plan };
         }
-        Self { plan, starts_at_end, records: Cell::new(EPOCH_RECORDS), has_ended: Cell::new(false) }
+        Self {
+            plan,
+            starts_at_end,
+            records: Cell::new(EPOCH_RECORDS),
+            has_ended: Cell::new(false),
+            begun: RefCell::default(),
+        }
     }
 
     /// Returns a cursor that is 0 at first, and moves as the stream grows.
@@ -103,6 +115,14 @@ enum Failure {
 const FAILURES: [Failure; 4] =
     [Failure::HalfPush, Failure::Crash, Failure::Zombie, Failure::HandOver];
 
+/// The records of a task that remain to be trained.
+struct Task {
+    position: u32,
+    /// The range of the task's records before these.
+    start: TaskStep,
+    keys: Vec<u64>,
+}
+
 pub(super) struct Worker<'a> {
     coordinators: &'a Coordinators,
     data: &'a Data,
@@ -154,7 +174,7 @@ impl<'a> Worker<'a> {
     pub(super) async fn train(&mut self, rng: &mut Rng) -> Result<()> {
         let mut request = v1::AdvanceTaskQueueRequest::default();
         loop {
-            request.started = 1;
+            request.started = 1 + u32::from(rng.below(REQUESTS_PER_GROUP) == 0);
             request.ahead = rng.below(2) as u32;
             let response = self.advance(std::mem::take(&mut request)).await?;
             if self.data.is_trained(&self.view) {
@@ -168,33 +188,67 @@ impl<'a> Worker<'a> {
                     ..v1::StreamRequest::default()
                 }));
             }
-            match response.started.first() {
-                Some(&position) => {
-                    request.done.push(self.train_task(position, &response, rng).await?);
-                }
-                None => self.pause(rng).await,
+            let mut tasks = Vec::new();
+            for &position in &response.started {
+                tasks.push(self.task(position, &response)?);
+            }
+            // A gradient cannot be divided, so a group would repeat what a shard already has.
+            let is_new = |key: &u64| !self.data.begun.borrow().contains(key);
+            if tasks.len() > 1 && tasks.iter().flat_map(|task| &task.keys).all(is_new) {
+                request.done = self.train_group(&tasks, rng).await?;
+            } else if let Some(task) = tasks.into_iter().next() {
+                request.done.push(self.train_task(task, rng).await?);
+            } else {
+                self.pause(rng).await;
             }
         }
     }
 
-    async fn train_task(
-        &mut self,
-        position: u32,
-        response: &v1::AdvanceTaskQueueResponse,
-        rng: &mut Rng,
-    ) -> Result<v1::TaskProgress> {
+    fn task(&self, position: u32, response: &v1::AdvanceTaskQueueResponse) -> Result<Task> {
         let task = task_number(self.data.plan.tasks, self.view.epoch, position);
-        let records = match response.definitions.first() {
+        let records = match response.definitions.iter().find(|own| own.position == position) {
             Some(defined) => parse_range(&defined.definition)?,
             None => task * TASK_RECORDS..(task + 1) * TASK_RECORDS,
         };
-        let offset = response.offsets.first().map_or(0, |offset| offset.rows);
-        let keys = Vec::from_iter(records.start + offset..records.end);
+        let offset = response.offsets.iter().find(|own| own.position == position);
+        let rows = offset.map_or(0, |offset| offset.rows);
+        let start = TaskStep { run: self.view.run, task, rows, floor: self.view.floor };
+        Ok(Task { position, start, keys: Vec::from_iter(records.start + rows..records.end) })
+    }
+
+    /// Accumulates whole tasks, and trains them with one push that names a range of each.
+    async fn train_group(&self, tasks: &[Task], rng: &mut Rng) -> Result<Vec<v1::TaskProgress>> {
+        let keys = BTreeSet::from_iter(tasks.iter().flat_map(|task| task.keys.iter().copied()));
+        let mut keys = Vec::from_iter(keys);
+        self.data.begun.borrow_mut().extend(&keys);
+        let end =
+            |task: &Task| TaskStep { rows: task.start.rows + task.keys.len() as u64, ..task.start };
+        let steps = Vec::from_iter(tasks.iter().map(end));
+        self.pause(rng).await;
+        let fails = !self.data.has_ended.get() && rng.below(2) == 0;
+        let reached = [ShardId(rng.below(SHARDS.into()) as u32)];
+        let mut marked_shards = MarkedShards::All;
+        if fails {
+            keys.retain(|&key| shard_of(key, self.salt, SHARDS) == reached[0]);
+            marked_shards = MarkedShards::Listed(&reached);
+        }
+        self.push_ranges(&keys, &steps, marked_shards).await?.await?;
+        ensure!(!fails, "the worker crashes during the push of a group");
+        let done = |task: &Task| v1::TaskProgress {
+            position: task.position,
+            clock: 0,
+            rows: end(task).rows,
+        };
+        Ok(tasks.iter().map(done).collect())
+    }
+
+    async fn train_task(&mut self, task: Task, rng: &mut Rng) -> Result<v1::TaskProgress> {
+        let Task { position, start: mut step, keys } = task;
+        self.data.begun.borrow_mut().extend(&keys);
         let batches = keys.chunks(BATCH_SIZE as usize);
         let fails = !self.data.has_ended.get() && rng.below(TASKS_PER_FAILURE) == 0;
         let failure = fails.then(|| rng.choose(&FAILURES));
         let failing_step = rng.below(batches.len() as u64);
-        let mut step = TaskStep { run: self.view.run, task, rows: offset, floor: self.view.floor };
         let mut tickets = Vec::new();
         for (index, batch) in (0..).zip(batches) {
             self.pause(rng).await;
@@ -238,9 +292,18 @@ impl<'a> Worker<'a> {
     }
 
     async fn push(&self, keys: &[u64], step: TaskStep) -> Result<PushTicket> {
+        self.push_ranges(keys, &[step], MarkedShards::None).await
+    }
+
+    async fn push_ranges(
+        &self,
+        keys: &[u64],
+        steps: &[TaskStep],
+        marked_shards: MarkedShards<'_>,
+    ) -> Result<PushTicket> {
         let gradients = vec![-1.0; keys.len()];
         let rows = RowGradients { variable: self.variable, keys, gradients: (&gradients).into() };
-        let batch = PushBatch { rows: vec![rows], steps: &[step], ..PushBatch::default() };
+        let batch = PushBatch { rows: vec![rows], steps, marked_shards, ..PushBatch::default() };
         Ok(self.session.push(&batch).await?)
     }
 
