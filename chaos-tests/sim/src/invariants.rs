@@ -15,5 +15,6 @@ pub(crate) mod reads;
 pub(crate) mod records;
 pub(crate) mod replicas;
 pub(crate) mod reshard;
+pub(crate) mod rounds;
 pub(crate) mod slow;
 pub(crate) mod tasks;

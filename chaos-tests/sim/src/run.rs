@@ -17,7 +17,7 @@ use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
     acknowledged, coordinators, epochs, handover, isolated, lifecycle, min_in_sync, moves, ramp,
-    records, replicas, reshard, slow, tasks,
+    records, replicas, reshard, rounds, slow, tasks,
 };
 use crate::options::{Format, Run};
 use crate::report::{self, Events, Outcome};
@@ -108,8 +108,9 @@ fn simulate(run: Run) -> Outcome {
     sim.client("records", records::run(Rc::clone(&shared)));
     let lives = lifecycle::run(Rc::clone(&shared));
     let reshards = reshard::run(Rc::clone(&shared));
+    let rounds = rounds::run(Rc::clone(&shared));
     sim.client("lifecycle", async {
-        tokio::try_join!(Box::pin(lives), Box::pin(reshards)).map(drop)
+        tokio::try_join!(Box::pin(lives), Box::pin(reshards), Box::pin(rounds)).map(drop)
     });
     sim.client("waiter", slow::run(Rc::clone(&shared)));
     sim.client("zombie", zombie::run(Rc::clone(&shared)));

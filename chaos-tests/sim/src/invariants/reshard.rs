@@ -16,12 +16,12 @@ use downpour_client::{
 };
 use downpour_core::id::{JobId, VariableId};
 use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, VariableSpec};
-use downpour_proto::v1::{self, replace_job_request::Goal};
 use tokio::time::{sleep, timeout};
 use tokio::try_join;
 
+use super::operator::reshard;
 use crate::clients::RETRY_DELAY;
-use crate::cluster::{self, CHECKPOINTS};
+use crate::cluster;
 use crate::rng::Rng;
 use crate::shared::{Phase, Shared};
 
@@ -34,8 +34,6 @@ const WORKER_KEYS: Range<u64> = 0..16;
 const OPERATOR_KEYS: Range<u64> = 16..32;
 /// Step `n` of the worker also adds 1 to this row plus `n`, which no later increment then has.
 const FIRST_STEP_KEY: u64 = 1000;
-const SHARDS_MAX: u64 = 5;
-const BARRIER_TIMEOUT_MS: u64 = 10_000;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) async fn run(shared: Rc<Shared>) -> turmoil::Result {
@@ -120,24 +118,8 @@ impl Round<'_> {
         let mut completed = 0;
         while completed < 2 {
             sleep(rng.millis(200, 1000)).await;
-            let present = u64::from(self.coordinators.job(&self.job).await?.spec.shards);
-            let goal = v1::ShardsGoal {
-                shards: 1 + ((present + rng.below(SHARDS_MAX - 1)) % SHARDS_MAX) as u32,
-                request_id: self.coordinators.request_id(),
-                timeout_ms: BARRIER_TIMEOUT_MS,
-                dry_run: false,
-            };
-            let request = v1::ReplaceJobRequest {
-                name: self.job.clone(),
-                job: job.0,
-                location: CHECKPOINTS.into(),
-                goal: Some(Goal::Shards(goal)),
-                ..v1::ReplaceJobRequest::default()
-            };
             // After a failure, the clients go on and are checked all the same.
-            let outcome = self.coordinators.replace_job(request).await;
-            tracing::info!(?outcome, "a reshard of job {} has ended", self.job);
-            completed += u32::from(matches!(outcome, Ok(Ok(()))));
+            completed += u32::from(reshard(self.coordinators, &self.job, job, &mut rng).await?);
         }
         self.is_over.set(true);
         Ok(())
