@@ -188,7 +188,9 @@ class Cluster:
         shards: int | None = None,
         seed: int | None = None,
         worker: int | None = None,
+        workers: int | None = None,
         timeout: float = 60.0,
+        round_timeout: float = 1800.0,
     ) -> Job:
         """Joins a job as a worker. Restores it from its checkpoints or creates it if necessary.
 
@@ -224,7 +226,12 @@ class Cluster:
                 or resumed job keeps its own, which only `psctl job reshard` changes. Default: 64.
             seed: The seed of the rows' initial values. A warm start takes its source's. Default: 0.
             worker: The index of this worker. Default: `worker_index()`.
+            workers: The number of workers that "sync" and "hybrid" wait for, also before their
+                first step and between two loops. Default: `worker_count()` if `worker` is the
+                launcher's index. Otherwise, rounds wait only for workers that are in a loop.
             timeout: The seconds that a pull or a push may take, including any failover.
+            round_timeout: The seconds that such a round waits for a worker. The step then raises a
+                `ClusterTimeoutError` that names it.
 
         Raises:
             UsageError: `replicas`, `min_in_sync` or `seed` differs from that of the existing job,
@@ -232,6 +239,7 @@ class Cluster:
         """
         _check.instance("name", name, str)
         worker = _environment.worker_index() if worker is None else worker
+        workers = _environment.launched_count(worker) if workers is None else workers
         location = (
             None if checkpoints is None else _check.location("checkpoints", checkpoints).uri()
         )
@@ -248,6 +256,7 @@ class Cluster:
             _native.check_consistency(_check.instance("consistency", consistency, str))
         options = {
             "worker": _check.integer("worker", worker),
+            "workers": _check.optional_integer("workers", workers, 1),
             "shards": _check.optional_integer("shards", shards, 1),
             "replicas": _check.optional_integer("replicas", replicas, 1),
             "min_in_sync": _check.optional_integer("min_in_sync", min_in_sync, 1),
@@ -257,6 +266,7 @@ class Cluster:
                 "staleness_correction", staleness_correction, bool
             ),
             "timeout": _check.number("timeout", timeout, 0.001, 1e9),
+            "round_timeout": _check.number("round_timeout", round_timeout, 0.001, 1e9),
             "fresh": bool(fresh),
             "checkpoints": location,
             "checkpoint_every": every,

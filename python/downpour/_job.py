@@ -275,8 +275,9 @@ class Job:
     def refresh(self) -> None:
         """Waits for this worker's pushes, and loads the current dense weights into the model.
 
-        `model.eval()` and the end of a loader do this too. Until its next step, other workers do
-        not wait for this one. Do not call it between a forward pass and its backward pass.
+        `model.eval()` and the end of a loader do this too. Until its next step, other workers
+        wait for this one only in "sync" and "hybrid" mode. Do not call it between a forward pass
+        and its backward pass.
         """
         step = self._worker.require_model().step
         step.forget_rows()
@@ -684,7 +685,7 @@ class Job:
         """Waits until all other workers have left the job, then loads the final dense weights.
 
         Call it on the chief before it evaluates a model that was trained without `loader`. It does
-        not wait for workers that have not joined yet.
+        not wait for workers that have not joined yet. Their rounds go on without the chief.
 
         Raises:
             TimeoutError: Workers remain after `timeout` seconds.
@@ -693,6 +694,7 @@ class Job:
             raise UsageError("only the chief may wait for other workers; check job.is_chief first")
         limit = float("inf") if timeout is None else _check.number("timeout", timeout, 0)
         started = time.monotonic()
+        self._native.leave_rounds()
         self.refresh()
         while others := self._native.other_workers():
             if time.monotonic() - started > limit:

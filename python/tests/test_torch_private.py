@@ -190,6 +190,21 @@ def test_scaler_leaves_an_overflow_to_the_optimizer():
     assert scaler.step(Scaling([weight])) == (True, 4.0)
 
 
+def test_optimizer_tells_its_scaler_of_an_overflow():
+    class Overflowing(torch.optim.SGD):
+        _step_supports_amp_scaling = True
+
+        def step(self):
+            _torch_private.note_overflow()
+
+    weight = nn.Parameter(torch.ones(1))
+    scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+    scaler.scale(weight.sum()).backward()
+    scaler.step(Overflowing([weight]))
+    scaler.update()
+    assert scaler.get_scale() == 2.0
+
+
 def test_assumption_joins_two_sizes():
     def forward(first, second):
         _torch_private.assume(first.shape[0] == second.shape[0])

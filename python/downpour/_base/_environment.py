@@ -27,6 +27,12 @@ def worker_count() -> int:
     return _native.rank()[1] or 1
 
 
+def launched_count(worker: int) -> int | None:
+    """Returns the launcher's number of workers, if it has started this process as `worker`."""
+    index, count = _native.rank()
+    return count if count and worker == index < count else None
+
+
 def is_under_psctl() -> bool:
     """Returns whether `psctl local` or `psctl run` has started this process."""
     # A shell may export `DOWNPOUR_LOCAL` too, but only workers get `DOWNPOUR_SERVERS`.

@@ -126,6 +126,19 @@ def is_mask_check(function: object) -> bool:
     return any(frame.f_code is code for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
+def note_overflow() -> None:
+    """Tells the gradient scaler that is calling an optimizer's `step` that it has overflowed.
+
+    The scaler passes neither itself nor its own record of overflows, only a copy of their sum.
+    """
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if frame.f_code is torch.amp.GradScaler.step.__code__:
+            scaler = frame.f_locals["self"]
+            state = scaler._per_optimizer_states[id(frame.f_locals["optimizer"])]
+            state["found_inf_per_device"] = {torch.device("cpu"): torch.ones((), device="cpu")}
+            return
+
+
 def disable_autocast(program: torch.export.ExportedProgram) -> None:
     """Turns off the autocast blocks of a traced model, which no outer context can do."""
     for module in program.graph_module.modules():

@@ -115,7 +115,8 @@ class TrainerSupport:
         """
         model = self._worker.model
         if self.is_distributed and model is not None and model.step.is_live:
-            # The first refresh lets the others finish steps that would wait for this worker.
+            # This lets the others finish steps that would wait for this worker.
+            self._session.native.finish_pass()
             model.step.refresh(keep_buffers=model.step.has_gradients)
             dist.barrier()
             model.step.refresh(keep_buffers=model.step.has_gradients)
