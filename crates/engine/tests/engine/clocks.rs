@@ -11,8 +11,9 @@ use std::thread::ScopedJoinHandle;
 
 use downpour_core::id::JobId;
 use downpour_core::protocol::consistency::{Consistency, Mode};
-use downpour_engine::Sgd;
-use downpour_engine::options::TrainOptions;
+use downpour_engine::batch::TableGradient;
+use downpour_engine::options::{JobOptions, TrainOptions};
+use downpour_engine::{OnNonFinite, Sgd};
 use downpour_local::testing::wait_until;
 
 use crate::support::{Counts, TestCluster, connect, ones, push_ones, unshuffled, wait};
@@ -144,6 +145,44 @@ fn sync_mode_applies_the_mean_gradient() {
 #[test]
 fn hybrid_mode_averages_dense_but_not_sparse_gradients() {
     assert_eq!(train_in_lockstep(&Consistency::hybrid(0), 6), [-6.0, -12.0, -6.0]);
+}
+
+#[test]
+fn members_measure_their_mean_and_skip_an_overflow() {
+    let cluster = TestCluster::start();
+    let counts = cluster.job_in(&Consistency::all(SYNC));
+    let train = |index: usize| {
+        let options = JobOptions { worker: Some(index), workers: Some(2), ..JobOptions::default() };
+        let job = connect(&cluster.processes).job(JOB).options(&options).unwrap().open().unwrap();
+        let table = job.existing_table("count").unwrap();
+        let (feed, mut steps) = job.fed_loop(&[table], None, OnNonFinite::Skip).unwrap();
+        (0..3).for_each(|_| feed.send(vec![vec![index as u64, 9]]));
+        drop(feed);
+        while let Some(mut step) = steps.next().unwrap() {
+            let mut gradients = ones(&mut step);
+            let TableGradient { table, keys, gradient } = &gradients[0];
+            let copy = TableGradient {
+                table: table.clone(),
+                keys: keys.clone(),
+                gradient: gradient.clone(),
+            };
+            let norm = step.averaged_norm(vec![copy], Vec::new());
+            // Each private row has a mean of 0.5, and the shared row one of 1.
+            assert_eq!(norm.unwrap(), 1.5_f64.sqrt());
+            if index == 1 && steps.position().batches == 1 {
+                gradients[0].gradient[0] = f32::INFINITY;
+            }
+            step.push(None, gradients, Vec::new()).unwrap();
+        }
+        drop(steps);
+        job.finish().unwrap();
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| train(1));
+        train(0);
+    });
+    assert_eq!(counts.values([0, 1, 9]), [-1.0, -1.0, -2.0]);
+    counts.finish();
 }
 
 /// Runs three workers on a number of tasks that does not divide evenly, so some are idle at the end
