@@ -208,6 +208,8 @@ class Job:
         Every worker makes the same call, and a restarted program resumes. To choose the update
         rules, call `optimizer` with the model first. Otherwise its defaults apply. The gradient of
         a short batch is multiplied by `len(batch) / batch_size`, so every sample counts the same.
+        With the schema's loss, a run of 20 or more steps adds to `warnings` if its last steps were
+        no better than a constant prediction.
 
         Args:
             model: A module that takes a `Batch`, such as those of `downpour.models`.

@@ -211,6 +211,61 @@ def test_stale_matrix_learns_common_input_slowly(cluster, job, corrects, has_tur
     assert step == pytest.approx((expected * inputs).tolist(), rel=1e-3)
 
 
+def take_turns(counters, loss_of, turns):
+    """Trains with two workers, each of whose steps misses one of the other."""
+    for turn in range(turns):
+        counter = counters[turn % 2]
+        if turn >= 2:
+            counter.optimizer.step()
+        counter.optimizer.zero_grad()
+        loss_of(counter(torch.tensor([7])) + counter.unused).sum().backward()
+
+
+def counter_with(job, rule):
+    """Returns a counter whose row and dense weight both have this rule."""
+    counter = Counter(job, dim=1, rule=rule)
+    counter.optimizer = job.optimizer(counter, sparse=rule, dense=rule)
+    return counter
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        downpour.optim.SGD(lr=0.2, momentum=0.9),
+        downpour.optim.SGD(lr=0.2, momentum=0.9, nesterov=True),
+        # The large epsilon makes the rate that of the other rules.
+        downpour.optim.RMSprop(lr=2e5, eps=1e6, momentum=0.9),
+    ],
+    ids=["heavy ball", "nesterov", "rmsprop"],
+)
+@pytest.mark.parametrize("corrects", [True, False])
+def test_stale_momentum_converges_only_if_corrected(cluster, job, rule, corrects):
+    options = {"shards": 1, "staleness_correction": corrects}
+    with (
+        cluster.job(f"{job.name}-pair", worker=0, **options) as first,
+        cluster.job(f"{job.name}-pair", worker=1, **options) as second,
+    ):
+        counters = [counter_with(own, rule) for own in (first, second)]
+        take_turns(counters, lambda score: (score - 1).square() / 2, turns=60)
+        score = counters[0](torch.tensor([7])) + counters[0].unused
+    error = abs(score.item() - 1)
+    assert error < 0.01 if corrects else error > 1
+
+
+def test_model_of_the_job_has_learned_from_the_last_steps(cluster, job):
+    rule = downpour.optim.SGD(lr=1.0, momentum=0.1)
+    with cluster.job(job.name, worker=1) as other:
+        counters = [counter_with(own, rule) for own in (job, other)]
+        take_turns(counters, torch.neg, turns=60)
+    model = counters[0]
+    model.optimizer.step()
+    latest = [model(torch.tensor([7])).item(), model.unused.item()]
+    stored = [model.eval()(torch.tensor([7])).item(), model.unused.item()]
+    # A plain average would lag by 16 of the 59 steps.
+    assert stored == pytest.approx(latest, rel=4 / 59)
+    assert stored[1] < latest[1]
+
+
 def test_own_assignments_are_not_steps_of_others(cluster, job):
     with cluster.job(f"{job.name}-alone", shards=1) as own:
         counter = Counter(own, rule=SIGN)

@@ -59,6 +59,24 @@ def test_large_values_are_named_without_a_reported_loss(job, tmp_path):
     assert "far above that of a constant prediction" in job.evaluate(data)["warnings"][0]
 
 
+@pytest.mark.parametrize(
+    ("is_learnable", "has_own_loss", "warns"),
+    [(True, False, False), (False, False, True), (False, True, False)],
+)
+def test_fit_warns_if_it_ends_no_better_than_a_constant(
+    job, tmp_path, is_learnable, has_own_loss, warns
+):
+    rows = [f"{i % 2 if is_learnable else 0},{i % 3},{i % 2}" for i in range(480)]
+    model = Net()
+
+    def own_loss(batch):
+        return 1 + model(batch).square().mean()
+
+    data = write(tmp_path / "a.csv", rows)
+    job.fit(model, data, SCHEMA, batch_size=16, loss=own_loss if has_own_loss else None)
+    assert any("no better than that of a constant" in text for text in job.warnings) == warns
+
+
 def test_dataset_warns_once_for_all_processes_and_epochs(tmp_path):
     dataset = downpour.Dataset(write(tmp_path / "a.csv", ["1,,0", "2,,1"]), SCHEMA)
     handler = logging.FileHandler(tmp_path / "log")

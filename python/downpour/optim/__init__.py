@@ -110,6 +110,9 @@ class Rule:
 class SGD(Rule):
     """Stochastic gradient descent with optional momentum, like `torch.optim.SGD`.
 
+    Among N asynchronous workers, `momentum` is divided by up to N, because staleness adds momentum
+    of its own (docs/reference/training.md#stale-gradients).
+
     Examples:
         >>> rule = downpour.optim.SGD(lr=0.1, momentum=0.9)
         >>> optimizer = cluster.job("sgd").optimizer(Net(), sparse=rule, dense=rule)
