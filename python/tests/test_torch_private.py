@@ -54,6 +54,20 @@ def test_older_version_is_refused(monkeypatch):
         runpy.run_path(_torch_private.__file__)
 
 
+def test_subclasses_can_be_ignored_and_clipped_together():
+    class Marked(torch.Tensor):
+        pass
+
+    weight = nn.Parameter(torch.ones(4))
+    weight.grad = torch.ones(4).as_subclass(Marked)
+    with _torch_private.ignoring_subclasses():
+        assert type(weight.grad + 1) is torch.Tensor
+    _torch_private.allow_in_foreach(Marked)
+    with torch.profiler.profile() as profile:
+        nn.utils.clip_grad_norm_(weight, 1.0)
+    assert "aten::_foreach_norm" in {event.name for event in profile.events()}
+
+
 def test_pytree_names_the_leaves():
     pytree = _torch_private.pytree
     paths = pytree.tree_map_with_path(lambda path, _: "".join(map(str, path)), {"a": [7]})

@@ -15,6 +15,7 @@ PyTorch in turn reads some private members of our subclasses, which must define 
 import sys
 import traceback
 from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
 import torch
@@ -22,6 +23,9 @@ from torch import Tensor, nn
 
 # The type of the ATen operators that a dispatch mode receives has no public name.
 from torch._ops import OpOverload as Operator
+
+# The types that get the fast path of clipping are listed only here.
+from torch.utils import _foreach_utils
 
 # Libraries register their containers with this module, such as the outputs of Transformers.
 from torch.utils import _pytree as pytree
@@ -53,6 +57,16 @@ def version(tensor: Tensor) -> int:
 def is_view_of(view: Tensor, base: object) -> bool:
     """Returns whether `view` was made from `base`. Addresses cannot tell that of empty tensors."""
     return view._base is base
+
+
+def ignoring_subclasses() -> AbstractContextManager[None]:
+    """Turns `__torch_function__` off. Its default would convert every result to the subclass."""
+    return torch._C.DisableTorchFunctionSubclass()
+
+
+def allow_in_foreach(subclass: type[Tensor]) -> None:
+    """Lets clipping treat all gradients in one call, which it does only for types that it knows."""
+    _foreach_utils._foreach_supported_types.append(subclass)
 
 
 def is_checkpointing() -> bool:

@@ -6,6 +6,7 @@ clipping expect it. That parameter has no rows between steps.
 """
 
 import warnings
+import weakref
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
@@ -21,7 +22,7 @@ from downpour.data._keys import Keys
 from downpour.data._storage import Storage
 from downpour.errors import UsageError
 from downpour.init import Initializer, Normal
-from downpour.nn import _stamp
+from downpour.nn import _gradient, _stamp
 from downpour.nn._batch_rows import Request
 from downpour.nn._stamp import Stamp
 
@@ -69,6 +70,10 @@ class InitialRows(NamedTuple):
 
 #: Replaces a parameter's values, which `_WatchedParameter` would take for an initialization.
 _set_data = cast(Any, Tensor.data).__set__
+#: Access a parameter's gradient without the checks of `_OpenParameter`.
+_grad = cast(Any, Tensor.grad)
+#: The tables by the `id` of their `_OpenParameter`, whose own attributes a copy would take along.
+_open_tables: weakref.WeakValueDictionary[int, "TableRows"] = weakref.WeakValueDictionary()
 
 
 def warn_of_initialization(table: str) -> None:
@@ -93,6 +98,7 @@ class TableRows:
         self._is_in_model = is_in_model
         #: The parameter's version counter, which only the program changes.
         self._known_version = 0
+        self._closed_class: type[nn.Parameter] = type(parameter)
 
     def mark_as_unchanged(self) -> None:
         self._known_version = _torch_private.version(self.parameter)
@@ -107,29 +113,69 @@ class TableRows:
         self.parameter.requires_grad = is_trained
         self.expects_gradient |= is_trained
 
-    def accumulate(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
+    @property
+    def gradient(self) -> Tensor | None:
+        """The `[len(keys), dim]` gradient, as a plain tensor."""
+        with _torch_private.ignoring_subclasses():
+            gradient = _grad.__get__(self.parameter)
+        return None if gradient is None else _gradient.unmarked(gradient)
+
+    def open(self) -> None:
+        """Starts to check what the program does with the parameter's gradient."""
         parameter = self.parameter
-        if self._empty is None:
-            self._empty = parameter.detach()
-        if parameter.grad is not None:
+        if type(parameter) in (nn.Parameter, _WatchedParameter):
+            self._closed_class = type(parameter)
+            parameter.__class__ = _OpenParameter
+        if _open_tables.get(id(parameter)) is not self:
+            _open_tables[id(parameter)] = self
+
+    def close(self) -> None:
+        is_open = type(self.parameter) is _OpenParameter
+        if is_open:
+            self.parameter.__class__ = self._closed_class
+
+    def accumulate(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
+        if (earlier := self.gradient) is not None:
             if np.array_equal(keys, self.keys):
-                gradient = gradient + parameter.grad.to(gradient)
+                gradient = gradient + earlier.to(gradient)
             else:
                 both = np.concatenate([self.keys, keys])
                 keys, first, inverse = np.unique(both, return_index=True, return_inverse=True)
                 indices = torch.from_numpy(np.concatenate([first, inverse]))
                 kept, index = _device.upload(indices, values.device).tensor_split([len(first)])
-                values = torch.cat([parameter.detach().to(values), values])[kept]
-                parts = torch.cat([parameter.grad.to(gradient), gradient])
+                values = torch.cat([self.parameter.detach().to(values), values])[kept]
+                parts = torch.cat([earlier.to(gradient), gradient])
                 gradient = torch.zeros_like(values).index_add_(0, index, parts)
-            parameter.grad = None
+        self._hold(keys, values, gradient)
+        self.open()
+
+    def assign(self, gradient: Tensor) -> None:
+        """Takes a gradient from the program, together with the rows that it was computed for."""
+        name = self.table.name
+        rows = gradient.origins.get(name) if isinstance(gradient, _gradient.RowGradient) else None
+        if rows is not None and rows.values.shape == gradient.shape:
+            self._hold(rows.keys, rows.values, gradient)
+        elif rows is None and gradient.shape == self.parameter.shape and not gradient.any():
+            self._hold(self.keys, self.parameter.detach(), gradient)
+        else:
+            raise UsageError(
+                f"the tensor assigned to the grad of table {name!r} was not computed from that "
+                f"grad with the same shape, so its rows are unknown. {_gradient.ADVICE}"
+            )
+
+    def _hold(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
+        parameter = self.parameter
+        if self._empty is None:
+            self._empty = parameter.detach()
+        _grad.__set__(parameter, None)
         self.keys = keys
         _set_data(parameter, values)
-        parameter.grad = gradient
+        _grad.__set__(parameter, gradient)
 
     def release(self) -> None:
         """Discards the gradient."""
         self.parameter.grad = None
+        self.keys = self.keys[:0]
         self.expects_gradient = False
         if self._empty is not None:
             _set_data(self.parameter, self._empty)
@@ -161,6 +207,49 @@ class _WatchedParameter(nn.Parameter):
         if values.shape != self.shape or not (is_cast or is_same):
             torch.autograd.graph.increment_version(self)
         _set_data(self, values)
+
+
+class _OpenParameter(_WatchedParameter):
+    """A table's parameter from a training lookup until the step, when a program may use its `grad`.
+
+    Every access to such a tensor runs Python code, so the parameter has this class no longer.
+    """
+
+    @classmethod
+    def __torch_function__(
+        cls,
+        func: Callable[..., object],
+        types: Sequence[type],
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> object:
+        if func is torch.autograd.grad or func is torch.autograd.backward:
+            raise UsageError(
+                f"torch.autograd.{func.__name__} cannot take a table's parameter as an input, "
+                "because it holds no rows during the forward pass; call backward() without "
+                f"inputs, and read the parameter's grad. {_gradient.ADVICE}"
+            )
+        if _gradient.RowGradient in types:
+            return NotImplemented
+        with _torch_private.ignoring_subclasses():
+            return func(*args, **(kwargs or {}))
+
+    @property
+    def grad(self) -> Tensor | None:
+        with _torch_private.ignoring_subclasses():
+            gradient: Tensor | None = _grad.__get__(self)
+            if gradient is not None and (table := _open_tables.get(id(self))) is not None:
+                rows = _gradient.Rows(table.keys, self.detach())
+                _gradient.mark(gradient, {table.table.name: rows})
+            return gradient
+
+    @grad.setter
+    def grad(self, gradient: Tensor | None) -> None:
+        with _torch_private.ignoring_subclasses():
+            if gradient is None or (table := _open_tables.get(id(self))) is None:
+                _grad.__set__(self, gradient)
+            else:
+                table.assign(gradient)
 
 
 class RowSource(Protocol):
@@ -230,7 +319,7 @@ class EmbeddingModule(nn.Module):
 
     def _watch_parameters(self, watches: bool) -> None:
         for parameter in self.parameters():
-            if type(parameter) in (nn.Parameter, _WatchedParameter):
+            if type(parameter) in (nn.Parameter, _WatchedParameter, _OpenParameter):
                 parameter.__class__ = _WatchedParameter if watches else nn.Parameter
 
     def _apply(self: _Module, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> _Module:
@@ -294,7 +383,7 @@ class EmbeddingModule(nn.Module):
         if self.row_source is not None:
             state["copied_from"] = self.row_source.name
         parameters = {
-            name: type(rows)(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
+            name: _WatchedParameter(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
             for name, rows in self.named_parameters()
         }
         return _torch_private.with_parameters(state, parameters)
@@ -378,4 +467,10 @@ def track(
                 table.accumulate(keys[start:end], values, gradient)
             start = end
 
-    rows.requires_grad_().register_post_accumulate_grad_hook(move_gradient)
+    def hook(leaf: Tensor) -> None:
+        with _torch_private.ignoring_subclasses():
+            move_gradient(leaf)
+
+    rows.requires_grad_().register_post_accumulate_grad_hook(hook)
+    for table in tables:
+        table.open()
