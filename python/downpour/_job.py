@@ -14,6 +14,7 @@ from downpour._base import _check, _device
 from downpour._base._signals import is_failure
 from downpour._evaluation import _evaluate, _retrieval
 from downpour._evaluation._progressive import ProgressiveValidation
+from downpour._training._optimizer import RuleSource
 from downpour._training._loader import (
     Loader,
     LoaderOptions,
@@ -22,7 +23,7 @@ from downpour._training._loader import (
     ValidationOptions,
 )
 from downpour._training._model import ExportArguments
-from downpour._training._optimizer import Optimizer, RuleSource
+from downpour._training._optimizer import Optimizer
 from downpour._training._prefetch import BatchIds, OwnBatch, Prefetched, Unfinished
 from downpour._training._table import Table
 from downpour._training._trainer import TrainerSupport
@@ -150,13 +151,13 @@ class Job:
         dense: RuleSource | None = _DENSE_DEFAULT,
         *,
         groups: Iterable[Mapping[str, object]] = (),
+        buffers: Mapping[str, Literal["last", "sum", "max"]] | None = None,
         on_nonfinite: Literal["raise", "skip"] = "raise",
     ) -> Optimizer:
         """Attaches a model to the job, and returns the optimizer that trains it.
 
         The first worker's dense weights initialize a new job. On all other workers, and in a job
-        that exists, the model receives the job's weights. Floating-point buffers, such as the
-        statistics of BatchNorm, are averaged by the servers, and other buffers are stored exactly.
+        that exists, the model receives the job's weights. The job stores the model's buffers too.
         A job has one model at a time.
 
         Args:
@@ -167,15 +168,27 @@ class Job:
                 stay in this process for your own optimizer and `DistributedDataParallel`, and are
                 not in the job's checkpoints or exports.
             groups: Parameter groups, as in `torch.optim`. `params` holds parameters or table names.
-                Other keys override options of the rule, or replace it if the key is `rule`.
+                Other keys override options of the rule, or replace it if the key is `rule`. A group
+                with tables and dense weights needs an `lr` if their rules differ in it.
+            buffers: How the workers' changes of a buffer are merged, by its name in
+                `model.named_buffers()`: "sum", "max" or "last". By default, an element keeps the
+                last value that a worker gave it, and the statistics of BatchNorm are averaged
+                (docs/reference/python.md#buffers).
             on_nonfinite: Whether `step()` raises `NonFiniteError` for a NaN or infinite gradient,
                 or skips the step with a warning. The 100th skip in a row raises too.
 
         Raises:
-            UsageError: The job has a variable of the same name with another shape or initializer.
+            UsageError: The job has a variable of the same name with another shape, initializer
+                or merge rule.
         """
         skip = _check.choice("on_nonfinite", on_nonfinite, ("raise", "skip")) == "skip"
-        attached = self._worker.new_model(model, trains=True, shares_dense=dense is not None)
+        buffers = {} if buffers is None else buffers
+        _check.instance("buffers", buffers, Mapping, "a dictionary")  # type: ignore[type-abstract]
+        for name, rule in buffers.items():
+            _check.choice(f"buffers[{name!r}]", rule, ("last", "sum", "max"))
+        attached = self._worker.new_model(
+            model, trains=True, shares_dense=dense is not None, merge_rules=buffers
+        )
         self._worker.end_training()
         is_loaded = attached.apply_loaded_state()
         is_new = self.model is not model and not any(

@@ -163,7 +163,7 @@ def test_norm_statistics_follow_averaged_weights(cluster, job, rule, momentum):
         norm = torch.nn.BatchNorm1d(1, momentum=0.5)
         norm.num_batches_tracked = None
         norm.total = torch.nn.Buffer(torch.zeros(1))
-        return norm, own.optimizer(norm, dense=rule)
+        return norm, own.optimizer(norm, dense=rule, buffers={"total": "sum"})
 
     signs = itertools.cycle([1, -1, -1])
 

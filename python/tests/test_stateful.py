@@ -19,6 +19,7 @@ from pathlib import Path
 import clusters
 import pandas as pd
 import pytest
+import torch
 from clusters import (
     JOB,
     KEYS,
@@ -46,6 +47,7 @@ from support import stored
 
 import downpour
 from downpour._export import _graph
+from downpour._training import _exact
 from downpour.data import _signature
 
 LOCATIONS = ("own", "other")
@@ -54,17 +56,28 @@ FOREIGN_FILES = ("notes.txt", f"{JOB}/2024-01-15/day.csv", f"{JOB}/1/manifest.js
 #: The rows are wide enough to be compressed, which leaves small counts as they are.
 DIM = 8
 SCHEMA = {"dim": DIM, "key": [{"column": "key", "table": "t", "raw": True}]}
+#: The sums start just below a carry through all their digits.
+SEEN_OFFSET = 2**48 - 2
 
 some_keys = st.lists(st.sampled_from(KEYS), min_size=1, unique=True)
 locations = st.sampled_from(LOCATIONS)
 
 
 class Counter(clusters.Counter):
-    """A counter with an item set, which sees the batches of the stream."""
+    """A counter with an item set, which sees the batches of the stream.
+
+    Its buffer `seen` sums the training lookups of each key, even while the table is frozen.
+    """
 
     def attach(self, job, rule):
         self.items = downpour.nn.ItemSet(SCHEMA, "key")
-        super().attach(job, rule)
+        self.seen = torch.nn.Buffer(torch.full([len(KEYS)], SEEN_OFFSET))
+        self.table.register_forward_pre_hook(self.count_lookups)
+        self.optimizer = job.optimizer(self, sparse=rule, buffers={"seen": "sum"})
+
+    def count_lookups(self, table, arguments):
+        if table.training and torch.is_grad_enabled():
+            self.seen += torch.bincount(arguments[0].flatten() - KEYS[0], minlength=len(KEYS))
 
     def learn(self, batch):
         self.items.observe(batch)
@@ -83,6 +96,8 @@ class Model:
     item_id: str = "key"
     #: The keys that the item set has counted.
     items: list[int] = field(default_factory=list)
+    #: How often each of `KEYS` has been in a step.
+    seen: tuple[int, ...] = (0,) * len(KEYS)
 
     def counts(self):
         return [self.rows.get(key, 0) for key in KEYS]
@@ -165,11 +180,19 @@ class Lifecycle(RuleBasedStateMachine):
     def change(self, rows):
         self.live = replace(self.live, rows=self.live.rows | rows)
 
+    def count(self, keys, times=1):
+        """Notes that the job has taken steps for some distinct keys."""
+        if not self.is_frozen:
+            self.change({key: self.live.rows.get(key, 0) + times for key in keys})
+        pairs = zip(KEYS, self.live.seen, strict=True)
+        self.live = replace(
+            self.live, seen=tuple(old + times * (key in keys) for key, old in pairs)
+        )
+
     @rule(keys=some_keys)
     def train(self, keys):
         self.counter.push(keys)
-        if not self.is_frozen:
-            self.change({key: self.live.rows.get(key, 0) + 1 for key in keys})
+        self.count(keys)
 
     @rule(keys=some_keys, first_steps=st.integers(0, 3))
     def train_a_file_in_two_workers(self, keys, first_steps):
@@ -187,8 +210,7 @@ class Lifecycle(RuleBasedStateMachine):
             counter.table.requires_grad_(not self.is_frozen)
             work(other, counter, first_steps)
         work(self.job, self.counter, None)
-        if not self.is_frozen:
-            self.change({key: self.live.rows.get(key, 0) + 2 for key in keys})
+        self.count(keys, 2)
         # Otherwise the cluster saves the finished run by itself, some time after its workers leave.
         self.record("own", self.job.save())
 
@@ -203,7 +225,7 @@ class Lifecycle(RuleBasedStateMachine):
         self.join()
         for batch in self.job.loader(data, SCHEMA, size, **options):
             self.counter.push(batch["key"])
-        self.change({key: self.live.rows.get(key, 0) + 1 for key in KEYS})
+        self.count(KEYS)
         self.forget_checkpoints_of_this_life()
         self.record("own", self.job.save())
 
@@ -229,7 +251,7 @@ class Lifecycle(RuleBasedStateMachine):
         loader = start()
         list(steps_in_groups(self.counter, loader, look_ahead, groups[1]))
         self.job.consistency = "async"
-        self.change({key: self.live.rows.get(key, 0) + 1 for key in KEYS})
+        self.count(KEYS)
         self.forget_checkpoints_of_this_life()
         self.record("own", self.job.save())
 
@@ -241,8 +263,7 @@ class Lifecycle(RuleBasedStateMachine):
         loader.look_ahead = 1
         for batch, _ in itertools.pairwise(itertools.chain(loader, [None])):
             self.counter.push(batch["key"])
-        if not self.is_frozen:
-            self.change({key: self.live.rows.get(key, 0) + 4 for key in keys})
+        self.count(keys, 4)
         self.record("own", self.job.save())
 
     @rule()
@@ -250,6 +271,7 @@ class Lifecycle(RuleBasedStateMachine):
         rule = downpour.optim.Adagrad(1.0)
         with self.cluster.connection.job(JOB, worker=1) as other:
             push_late(Counter(self.job, DIM, rule), Counter(other, DIM, rule))
+        self.count(KEYS, 4 + 4 * 3)
         name = self.job.save()
         with self.cluster.connection.open(JOB, checkpoint=self.own) as restored:
             assert counts(restored) == counts(self.job), name
@@ -281,7 +303,7 @@ class Lifecycle(RuleBasedStateMachine):
         for batch in self.job.loader(stream, SCHEMA, batch_size):
             self.counter.learn(batch)
         for key in itertools.chain(*self.arrived[self.live.streamed :]):
-            self.change({key: self.live.rows.get(key, 0) + (not self.is_frozen)})
+            self.count([key])
             if key in admitted:
                 self.live = replace(self.live, items=sorted([*self.live.items, key]))
         self.live = replace(self.live, streamed=len(self.arrived))
@@ -488,7 +510,9 @@ class Lifecycle(RuleBasedStateMachine):
     def start_fresh(self, warm):
         self.join(fresh=True, warm_start=self.own / JOB if warm else None)
         source = self.model_in("own") if warm else Model(0, {})
-        self.live = Model(next(self.numbers), source.rows, source.streamed, items=source.items)
+        self.live = Model(
+            next(self.numbers), source.rows, source.streamed, items=source.items, seen=source.seen
+        )
         self.train(KEYS[:2])
         self.export(negated=warm)
 
@@ -541,6 +565,7 @@ class Lifecycle(RuleBasedStateMachine):
     def everything_agrees(self):
         assert counts(self.job) == self.live.counts()
         assert items(self.job) == self.live.items
+        assert seen(self.job) == self.live.seen
         assert self.job.signature.ids.get("item") == self.live.item_id
         for location, name in self.current.items():
             assert current(self.root / location) == name
@@ -560,6 +585,7 @@ class Lifecycle(RuleBasedStateMachine):
         with self.cluster.connection.open(JOB, checkpoint=self.root / location) as restored:
             assert counts(restored) == expected.counts()
             assert items(restored) == expected.items
+            assert seen(restored) == expected.seen
             assert restored.signature.ids.get("item") == expected.item_id
         path = self.root / "checked"
         run_psctl("export", JOB, "--from", self.root / location, "--to", path)
@@ -570,6 +596,12 @@ class Lifecycle(RuleBasedStateMachine):
 def items(job):
     keys, rows = job.table("t.item_set.counts").to_numpy()
     return keys.repeat(rows[:, 1].astype(int)).tolist()
+
+
+def seen(job):
+    [parts] = job._native.read_dense([f"model/seen{_exact.SUFFIX}"])
+    sums = _exact.decode(torch.from_numpy(parts).view(len(KEYS), -1), torch.int64)
+    return tuple((sums - SEEN_OFFSET).tolist())
 
 
 def scores(path):

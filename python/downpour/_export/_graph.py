@@ -20,7 +20,6 @@ from downpour._export import _onnx, _predictions
 from downpour._export._columns import Input, derive_schema
 from downpour._export._ids import IdGraph
 from downpour._export._modes import LastOfTies, evaluating
-from downpour._training._mirror import ExactBuffer
 from downpour._training._model import AttachedModel
 from downpour.data._signature import Outputs
 from downpour.errors import UsageError
@@ -186,7 +185,7 @@ class _Session:
         values = self._example | {
             name: self._example[name] * 0.9
             for name, variable in self.dense.variables.items()
-            if not isinstance(variable, ExactBuffer)
+            if not variable.has_parts
         }
         if not self._agrees(values, self.dense.run(values), self._tolerance):
             raise UsageError(

@@ -784,17 +784,17 @@ def _decoding_nodes(
         return nodes[-1].outputs[0]
 
     def part(parts: ir.Value, index: int) -> ir.Value:
-        return add("Gather", parts, add("Constant", value_int=index))
+        return add("Gather", parts, add("Constant", value_int=index), axis=-1)
 
-    if not isinstance(variable, ExactBuffer):
+    if not variable.has_parts:
         # The workers raise a negative average to zero as well.
-        value = add("Relu", stored) if variable.attribute == "running_var" else stored
+        value = add("Relu", stored) if variable.is_variance else stored
     elif variable.tensor.is_floating_point():
         value = add("Div", part(stored, 0), part(stored, 1))
     else:
         digits = add("Cast", stored, to=int(ir.DataType.INT64))
         value = part(digits, 0)
-        for index in range(1, len(variable.encode())):
+        for index in range(1, variable.encode().shape[-1]):
             factor = add("Constant", value_int=2 ** (_exact.DIGIT_BITS * index))
             value = add("Add", value, add("Mul", part(digits, index), factor))
     add("Cast", value, to=int(dtype))

@@ -4,6 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal, Protocol
 
 import numpy as np
 import torch
@@ -18,13 +19,27 @@ from downpour.errors import UsageError
 Definition = tuple[str, dict[str, float], dict[str, str | float]]
 #: The names and shapes of variables, their initial values, and their rule.
 DenseGroup = tuple[list[tuple[str, torch.Size]], list[Floats], Definition | None]
+MergeRule = Literal["last", "sum", "max"]
 
+#: Stands for an element without a change in the push for a `MergedBuffer`.
+_UNCHANGED = np.float32(-0.0)
 #: Comparing a larger buffer with its stored values would slow down every step.
 _COMPARED_ELEMENTS_MAX = 1 << 16
 
 
+class Store(Protocol):
+    """Receives the changes of buffers that no step pushes."""
+
+    def write_dense(self, name: str, values: Floats) -> None: ...
+
+    def merge_dense(self, name: str, change: Floats) -> None: ...
+
+
 class Variable:
     """A dense parameter or a buffer, and the variable that it mirrors."""
+
+    #: Whether the variable holds the parts of `_exact` in place of the tensor's values.
+    has_parts = False
 
     def __init__(self, path: str, module: nn.Module, attribute: str) -> None:
         self.path = _torch_private.uncompiled_path(path)
@@ -32,7 +47,7 @@ class Variable:
         self.module, self.attribute = module, attribute
         #: The tensor's version counter after the last write, which reveals other changes.
         self.version = 0
-        #: For a buffer, the weight of a new observation.
+        #: For a statistic of a normalization, the weight of a new observation.
         self.momentum: float | None = None
         #: The values of the last write, before they were rounded to the tensor's type.
         self.written: Floats | None = None
@@ -40,13 +55,16 @@ class Variable:
         self._versioned: Tensor | None = None
         #: A copy of that tensor, since a write through `data` leaves its version as it is.
         self._snapshot: Tensor | None = None
-        self.is_norm_statistic = attribute in ("running_mean", "running_var", "running_weight")
 
     @property
     def tensor(self) -> Tensor:
         # `Module.to` replaces buffers, so the tensor cannot be kept.
         tensor: Tensor = getattr(self.module, self.attribute)
         return tensor
+
+    @property
+    def is_variance(self) -> bool:
+        return self.momentum is not None and self.attribute == "running_var"
 
     def encode(self) -> Tensor:
         """Returns the tensor in the form of the job's variable."""
@@ -56,7 +74,7 @@ class Variable:
         return stored
 
     def write(self, values: Floats, upload: Upload) -> None:
-        if self.attribute == "running_var":
+        if self.is_variance:
             # Steps of several forward passes can overshoot when workers overlap.
             values = values.clip(min=0)
         tensor = self.tensor
@@ -113,8 +131,121 @@ class Variable:
         return (before + (after.astype(np.float64) - before) / self.momentum).astype(np.float32)
 
 
+class MergedBuffer(Variable):
+    """A buffer whose changed elements travel with the next step, and are merged by a rule.
+
+    Until then, those elements stay on top of the values that arrive from the job.
+    """
+
+    def __init__(self, variable: Variable, rule: MergeRule, has_parts: bool) -> None:
+        super().__init__(variable.path, variable.module, variable.attribute)
+        self.rule = rule
+        self.has_parts = has_parts
+        if has_parts:
+            self.name += _exact.SUFFIX
+        #: The tensor without the changes that the job has yet to get.
+        self._shared = self.tensor.detach().clone()
+        dtype = self._shared.dtype
+        is_inexact = dtype == torch.float64 or (has_parts and dtype.is_floating_point)
+        if rule == "sum" and (dtype == torch.bool or is_inexact):
+            raise UsageError(
+                f"buffers: the servers cannot sum {self.path}; use integers or finite floats of at "
+                "most 32 bits, or the rule 'max'"
+            )
+
+    def definition(self) -> Definition:
+        parts = self.encode().numel() // self.tensor.numel()
+        return self.rule, {"parts": parts, "is_integer": not self.tensor.is_floating_point()}, {}
+
+    def encode(self) -> Tensor:
+        return self._encode(self.tensor.detach())
+
+    def _encode(self, values: Tensor) -> Tensor:
+        return _exact.encode(values) if self.has_parts else values
+
+    def decode(self, stored: Tensor) -> Tensor:
+        tensor = self.tensor
+        if not self.has_parts:
+            return stored.view(tensor.shape)
+        return _exact.decode(stored.view(*tensor.shape, -1), tensor.dtype)
+
+    def _compared(self) -> tuple[Tensor, Tensor]:
+        """Returns the tensor, and its shared values in the same form."""
+        tensor = self.tensor.detach()
+        shared = self._shared
+        are_floats = tensor.is_floating_point() and shared.is_floating_point()
+        if tensor.numel() != shared.numel() or not (are_floats or tensor.dtype == shared.dtype):
+            raise UsageError(
+                f"buffer {self.path} has changed its size or type, but the job's copy cannot; keep "
+                "both, or register it with persistent=False"
+            )
+        return tensor, shared.to(tensor).reshape(tensor.shape)
+
+    def may_have_changes(self) -> bool:
+        """Returns False only if that takes no waiting for a device."""
+        return not (self.tensor.is_cpu and torch.equal(*self._compared()))
+
+    def change(self) -> Tensor:
+        """Returns what to push, in the form of the job's variable."""
+        tensor, shared = self._compared()
+        is_changed = _differs(tensor, shared)
+        if self.rule != "sum":
+            given = tensor
+        elif tensor.is_floating_point():
+            given = tensor.float() - shared.float()
+        else:
+            given = tensor - shared
+        # The addition turns a new value of -0.0 into 0.0.
+        given = self._encode(given).float() + 0.0
+        return given.where(is_changed[..., None] if self.has_parts else is_changed, -0.0)
+
+    def is_reset(self) -> Tensor:
+        """Returns whether a sum has been zeroed or a maximum lowered, without waiting for it."""
+        tensor, shared = self._compared()
+        return (tensor < shared).any() if self.rule == "max" else shared.any() & ~tensor.any()
+
+    def forget_changes(self) -> None:
+        """Notes that the job has the changes so far, or that the next write is to undo them."""
+        self._shared = self.tensor.detach().clone()
+        self.written = None
+
+    def write(self, values: Floats, upload: Upload) -> None:
+        if self.written is None or not np.array_equal(self.written, values):
+            self.written = values
+            upload.add(self.decode(torch.from_numpy(values)), self.tensor.device, self._receive)
+
+    def _receive(self, values: Tensor) -> None:
+        tensor, shared = self._compared()
+        self._shared = values = values.to(tensor.dtype, copy=True)
+        if self.rule == "sum":
+            own = values + (tensor - shared)
+        elif self.rule == "max":
+            own = tensor.where(tensor < shared, torch.maximum(values, tensor))
+        else:
+            own = tensor
+        merged = own.where(_differs(tensor, shared), values)
+        # A constant may be an expanded view, which cannot be written.
+        if 0 not in tensor.stride():
+            self.tensor.copy_(merged)
+        elif not torch.equal(tensor, merged):
+            setattr(self.module, self.attribute, merged)
+
+    def mark_as_shared(self) -> None:
+        """Does nothing, because changes last until `forget_changes`."""
+
+
+def _differs(first: Tensor, second: Tensor) -> Tensor:
+    return first.ne(second) & ~(first.isnan() & second.isnan())
+
+
+def _has_changes(change: Floats) -> bool:
+    return bool((change.view(np.uint32) != _UNCHANGED.view(np.uint32)).any())
+
+
 class ExactBuffer(Variable):
-    """A buffer that cannot be averaged, such as a counter or a mask. Its last writer wins."""
+    """A buffer that is not worth sending with the steps. Its last writer replaces all of it."""
+
+    has_parts = True
 
     def __init__(self, variable: Variable) -> None:
         super().__init__(variable.path, variable.module, variable.attribute)
@@ -132,7 +263,7 @@ class ExactBuffer(Variable):
         return _exact.encode(self.values())
 
     def decode(self, stored: Tensor) -> Tensor:
-        return _exact.decode(stored.view(-1, *self.shared.shape), self.values().dtype)
+        return _exact.decode(stored.view(*self.shared.shape, -1), self.values().dtype)
 
     def load(self, stored: Tensor) -> None:
         current = self.values()
@@ -176,33 +307,45 @@ class Reading:
     values: dict[Variable, Floats]
     #: What the program gave the statistics on a device before the step, or else NaN.
     assignments: dict[Variable, Floats]
+    #: The results of `MergedBuffer.change`, and those of `is_reset` for the maxima.
+    changes: dict[MergedBuffer, Floats]
+    is_lowered: dict[MergedBuffer, Floats]
 
 
 class Mirror:
     """Writes values into the dense tensors of a model, and finds out how the program changed them.
 
     Args:
-        store: Receives the name and the values of each buffer that the program has set. Without
-            it, such values are lost at the next write.
+        store: Receives the buffers that the program has set. Without it, such values are lost at
+            the next write.
 
     Attributes:
-        buffers: The buffers that are averaged.
-        variables: Those and the parameters, in the order of the arrays for `write`.
+        buffers: The statistics of normalizations, which are averaged.
+        merged_buffers: The other buffers that travel with the steps.
+        variables: Those two and the parameters, in the order of the arrays for `write`.
     """
 
-    def __init__(self, store: Callable[[str, Floats], None] | None) -> None:
+    def __init__(self, store: Store | None) -> None:
         self._store = store
         self.parameters: list[Variable] = []
         self.buffers: list[Variable] = []
+        self.merged_buffers: list[MergedBuffer] = []
         self.exact_buffers: list[ExactBuffer] = []
         self.variables: list[Variable] = []
         #: The `Reading.assignments`, while they are still on the device.
         self._deferred: dict[Variable, Tensor] = {}
 
-    def add_tensors(self, root: nn.Module, excluded: Iterable[int], stored: set[str]) -> None:
+    def add_tensors(
+        self,
+        root: nn.Module,
+        excluded: Iterable[int],
+        stored: set[str],
+        rules: Mapping[str, MergeRule],
+    ) -> None:
         """Mirrors the tensors of a module, except those whose `id` is `excluded`.
 
-        `stored` has the names of the variables that exist already.
+        `stored` has the names of the variables that exist already. `rules` has the merge rules that
+        the program has declared, by the path of their buffer.
         """
         seen = set(excluded)
         for prefix, module in root.named_modules():
@@ -230,18 +373,33 @@ class Mirror:
                     continue
                 elif tensor.layout != torch.strided or tensor.is_complex():
                     self.exact_buffers.append(PackedBuffer(variable))
-                elif _is_exact(variable, stored):
-                    self.exact_buffers.append(ExactBuffer(variable))
                 else:
-                    is_norm = variable.is_norm_statistic
-                    variable.momentum = (is_norm and getattr(module, "momentum", None)) or 0.1
-                    self.buffers.append(variable)
-        variables = [*self.parameters, *self.buffers, *self.exact_buffers]
+                    self._add_buffer(
+                        variable, _is_exact(variable, stored), rules.get(variable.path)
+                    )
+        if unknown := rules.keys() - {buffer.path for buffer in self.merged_buffers}:
+            raise UsageError(
+                f"buffers: the model has no persistent buffer {min(unknown)!r} that is dense and "
+                "real; use a name from model.named_buffers()"
+            )
+        variables = [*self.parameters, *self.buffers, *self.merged_buffers, *self.exact_buffers]
         names = Counter(variable.name for variable in variables)
         for name in (name for name, count in names.items() if count > 1):
             raise ValueError(f"model has two tensors that would be stored as {name!r}; rename one")
         if names.keys() - stored:
             self._check_layers(stored - names.keys())
+
+    def _add_buffer(self, buffer: Variable, has_parts: bool, rule: MergeRule | None) -> None:
+        is_large = buffer.tensor.numel() > _COMPARED_ELEMENTS_MAX
+        if rule is not None:
+            self.merged_buffers.append(MergedBuffer(buffer, rule, has_parts))
+        elif has_parts and (is_large or buffer.attribute == "num_batches_tracked"):
+            self.exact_buffers.append(ExactBuffer(buffer))
+        elif not has_parts and (momentum := _norm_momentum(buffer)) is not None:
+            buffer.momentum = momentum
+            self.buffers.append(buffer)
+        else:
+            self.merged_buffers.append(MergedBuffer(buffer, "last", has_parts))
 
     def _check_layers(self, unused: set[str]) -> None:
         """Fails if a model with new layers would get half of a trained one."""
@@ -258,25 +416,30 @@ class Mirror:
     ) -> tuple[list[DenseGroup], DenseGroup | None]:
         """Orders `variables` by rule. Returns their groups, and that of the exact buffers."""
         groups: dict[str, tuple[list[Variable], Definition | None]] = {}
-        for variable in self.parameters + self.buffers:
+        for variable in (*self.parameters, *self.buffers, *self.merged_buffers):
             rule = None
-            if rule_of is not None:
+            if rule_of is not None and isinstance(variable, MergedBuffer):
+                rule = variable.definition()
+            elif rule_of is not None:
                 momentum = variable.momentum
                 rule = ("Average", {"momentum": momentum}, {}) if momentum else rule_of(variable)
             groups.setdefault(repr(rule), ([], rule))[0].append(variable)
         dense = [_dense_group(group, rule) for group, rule in groups.values()]
         # No step pushes to these variables, so their rule only marks them as untrained.
-        untrained: Definition | None = ("Average", {"momentum": 1.0}, {}) if rule_of else None
+        untrained: Definition | None = ("last", {"parts": 1}, {}) if rule_of else None
         exact = _dense_group(self.exact_buffers, untrained) if self.exact_buffers else None
         self.variables = [variable for group, _ in groups.values() for variable in group]
         return dense, exact
 
     def tensors(self) -> dict[str, Tensor]:
-        """Returns the parameters and averaged buffers, by their path."""
-        return {variable.path: variable.tensor for variable in self.parameters + self.buffers}
+        """Returns the parameters and the buffers that travel with the steps, by their path."""
+        variables = (*self.parameters, *self.buffers, *self.merged_buffers)
+        return {variable.path: variable.tensor for variable in variables}
 
     @torch.no_grad()
     def write(self, values: Sequence[Floats], upload: Upload, keep_buffers: bool = False) -> None:
+        if self._store is None:
+            self.forget_changes()
         for variable, array in zip(self.variables, values, strict=True):
             if not (keep_buffers and variable.momentum):
                 variable.write(array, upload)
@@ -288,7 +451,13 @@ class Mirror:
     def overwrite(self, values: Sequence[Floats]) -> None:
         """Like `write`, but also forgets what the program has assigned."""
         self._deferred.clear()
+        self.forget_changes()
         self.write(values, Upload())
+
+    def forget_changes(self) -> None:
+        """Makes the next write undo the changes of merged buffers that the job has yet to get."""
+        for buffer in self.merged_buffers:
+            buffer.forget_changes()
 
     @torch.no_grad()
     def load_exact_buffers(self, read: Callable[[list[str]], Sequence[Floats]]) -> None:
@@ -329,16 +498,35 @@ class Mirror:
             for variable in self.parameters
             if (gradient := variable.tensor.grad) is not None
         }
-        compared = self.variables if with_parameters else self.buffers
+        compared = self.buffers + self.parameters if with_parameters else self.buffers
         values = {variable: variable.tensor for variable in compared}
-        return Reading(transfer.add(gradients), transfer.add(values), transfer.add(self._deferred))
+        changed = [buffer for buffer in self.merged_buffers if buffer.may_have_changes()]
+        return Reading(
+            transfer.add(gradients),
+            transfer.add(values),
+            transfer.add(self._deferred),
+            transfer.add({buffer: buffer.change() for buffer in changed}),
+            transfer.add({buffer: buffer.is_reset() for buffer in changed if buffer.rule == "max"}),
+        )
 
     def updates(self, reading: Reading) -> list[tuple[int, Floats]]:
-        """Stores assignments. Returns the gradients and observations, each with its index."""
+        """Stores assignments. Returns the gradients and changes, each with its index."""
+        for buffer, is_lowered in reading.is_lowered.items():
+            if is_lowered:
+                buffer.forget_changes()
+                raise UsageError(
+                    f"this step has lowered buffer {buffer.path}, but the job keeps its maximum; "
+                    "reset it between two steps, or give it the rule 'last'"
+                )
         self._store_finite(reading.assignments)
         updates = []
         for index, variable in enumerate(self.variables):
-            if variable.momentum:
+            if isinstance(variable, MergedBuffer):
+                values = reading.changes.get(variable)
+                if values is None or not _has_changes(values):
+                    continue
+                variable.forget_changes()
+            elif variable.momentum:
                 values = variable.observed(reading.values[variable])
             else:
                 values = reading.gradients.get(variable)
@@ -354,17 +542,42 @@ class Mirror:
         """Separates what the program has set from what a forward pass is about to change."""
         compared = []
         for buffer in self.buffers:
-            if buffer.tensor.is_cpu or buffer.is_touched() or not buffer.is_norm_statistic:
+            if buffer.tensor.is_cpu or buffer.is_touched():
                 compared.append(buffer)
             else:
                 # Reading the comparison now would wait for the batch's upload.
                 values = buffer.tensor.detach()
                 self._deferred[buffer] = values.where(buffer.is_assigned(), torch.nan)
         self._store_assigned(compared)
+        self._store_resets()
 
     def store_assigned_buffers(self) -> dict[Variable, Floats]:
-        """Stores the averaged buffers that have changed, and returns them."""
-        return self._store_assigned(self.buffers)
+        """Stores the statistics that have changed and the buffers that were reset. Returns both."""
+        return self._store_assigned(self.buffers) | self._store_resets()
+
+    def _store_resets(self) -> dict[Variable, Floats]:
+        """A reset that every worker makes must count once, so it replaces the job's values."""
+        if self._store is None:
+            return {}
+        resettable = (buffer for buffer in self.merged_buffers if buffer.rule != "last")
+        changed = [buffer for buffer in resettable if buffer.may_have_changes()]
+        is_reset = download({buffer: buffer.is_reset() for buffer in changed})
+        reset = download({buffer: buffer.encode() for buffer in changed if is_reset[buffer]})
+        for buffer, values in reset.items():
+            _take_changes(buffer, values)
+            self._store.write_dense(buffer.name, values)
+        return {buffer: values.copy() for buffer, values in reset.items()}
+
+    def store_changes(self) -> None:
+        """Gives the job the changes of the merged buffers, without waiting for a step."""
+        if self._store is None:
+            return
+        self._store_resets()
+        changed = [buffer for buffer in self.merged_buffers if buffer.may_have_changes()]
+        for buffer, change in download({buffer: buffer.change() for buffer in changed}).items():
+            if _has_changes(change):
+                _take_changes(buffer, change)
+                self._store.merge_dense(buffer.name, change)
 
     def store_deferred_assignments(self) -> dict[Variable, Floats]:
         """Stores what `before_forward` has left on a device, and returns it."""
@@ -382,7 +595,7 @@ class Mirror:
         for buffer, values in assigned.items():
             self._deferred.pop(buffer, None)
             if self._store is not None and np.isfinite(values).all():
-                self._store(buffer.name, values)
+                self._store.write_dense(buffer.name, values)
                 stored[buffer] = buffer.written = values.copy()
                 buffer.mark_as_shared()
         return stored
@@ -393,8 +606,26 @@ class Mirror:
             return
         for buffer in self.exact_buffers:
             if (buffer.is_stored_every_step or not only_cheap) and buffer.has_new_values():
-                self._store(buffer.name, floats(buffer.encode()))
+                self._store.write_dense(buffer.name, floats(buffer.encode()))
                 buffer.shared = buffer.values().clone()
+
+
+def _take_changes(buffer: MergedBuffer, values: Floats) -> None:
+    """Notes that the job is about to get these values, or fails if it cannot store them."""
+    buffer.forget_changes()
+    if not np.isfinite(values).all():
+        raise UsageError(
+            f"buffer {buffer.path} is no longer finite, but the job stores infinities only for a "
+            "buffer that has had one from the start; initialize it with one, or keep it finite"
+        )
+
+
+def _norm_momentum(buffer: Variable) -> float | None:
+    """Returns the momentum of a statistic of a normalization, which has PyTorch's names."""
+    is_statistic = buffer.attribute in ("running_mean", "running_var", "running_weight")
+    if not (is_statistic and hasattr(buffer.module, "momentum")):
+        return None
+    return getattr(buffer.module, "momentum", None) or 0.1
 
 
 def _is_exact(buffer: Variable, stored: set[str]) -> bool:

@@ -19,7 +19,7 @@ from downpour._base._environment import group_size
 from downpour._training import _network
 from downpour._training._guard import checking_optimizers
 from downpour._training._item_set import SharedItems
-from downpour._training._mirror import Definition, Mirror, Variable
+from downpour._training._mirror import Definition, MergeRule, Mirror, Variable
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
 from downpour._training._step import Step
@@ -61,6 +61,7 @@ class AttachedModel:
 
     Args:
         on_attach: Makes this the job's one model, once the job has its variables.
+        merge_rules: The rules that the program has declared, by the path of their buffer.
 
     Attributes:
         trains: Whether an optimizer pushes the model's gradients.
@@ -78,6 +79,7 @@ class AttachedModel:
         module: nn.Module,
         trains: bool,
         shares_dense: bool,
+        merge_rules: Mapping[str, MergeRule],
     ) -> None:
         _check.instance("model", module, nn.Module, "a torch.nn.Module")
         self.session = session
@@ -113,9 +115,12 @@ class AttachedModel:
         self._find_tables()
         self._item_sets = [child for child in module.modules() if isinstance(child, ItemSet)]
         self.items = self._share_items()
-        self.mirror = Mirror(self.session.write_dense if trains else None)
+        self.mirror = Mirror(self.session if trains else None)
         if shares_dense:
-            self.mirror.add_tensors(module, self.table_of, set(self.session.native.variables()))
+            stored = set(self.session.native.variables())
+            self.mirror.add_tensors(module, self.table_of, stored, merge_rules)
+        elif merge_rules:
+            raise UsageError("buffers: with dense=None, the buffers stay in this process; omit one")
         self.step = Step(self.session, self.mirror, self.embeddings, self.tables, self.items)
         if not self.tables and not self.mirror.parameters:
             raise ValueError("model has no downpour.nn module and no dense weights to share")
@@ -296,12 +301,12 @@ class AttachedModel:
             if rows.parameter.requires_grad:
                 hooks.enter_context(rows.parameter.register_hook(_reject_direct_use))
         root = self.root
-        buffers = self.mirror.buffers
+        resettable = [buffer for buffer in self.mirror.merged_buffers if buffer.rule != "last"]
         # A step may call only parts of the model, as a Lightning module's often does.
-        for owner in {root, *(buffer.module for buffer in buffers if not buffer.is_norm_statistic)}:
+        for owner in {root, *(buffer.module for buffer in resettable)}:
             _models[id(owner)] = self
             remove_copied_hooks(owner)
-            if self.trains and buffers:
+            if self.trains and (self.mirror.buffers or resettable):
                 hooks.enter_context(owner.register_forward_pre_hook(_before_forward, prepend=True))
         if self.trains:
             hooks.enter_context(root.register_forward_pre_hook(_choose_weights, prepend=True))
@@ -383,7 +388,8 @@ class AttachedModel:
             init = f"{kind}({first:g}, {second:g})"
             layout[f"table {name!r}"] = f"{rows.table.dim} wide with the init {init}{padding}"
         mirror = self.mirror
-        for variable in (*mirror.parameters, *mirror.buffers, *mirror.exact_buffers):
+        buffers = (*mirror.buffers, *mirror.merged_buffers, *mirror.exact_buffers)
+        for variable in (*mirror.parameters, *buffers):
             layout[variable.path] = f"of shape {list(variable.tensor.shape)}"
         return layout
 

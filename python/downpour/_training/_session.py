@@ -179,6 +179,10 @@ class Session:
         self.native.write_dense(name, values)
         self.saves.note_assignment()
 
+    def merge_dense(self, name: str, change: Floats) -> None:
+        self.native.merge_dense(name, change)
+        self.saves.note_assignment()
+
     def announce_initial_rows(self, tables: Sequence[str]) -> list[str]:
         """Returns those of `tables` whose initial rows this worker must upload."""
         if due := self.native.announce_initial_rows(tables):

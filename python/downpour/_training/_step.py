@@ -65,6 +65,8 @@ class Step:
         self._items = items
         self._state = State.DETACHED
         self.pushes = 0
+        #: Runs before a loop starts, which resets the optimizer state of a rule that has changed.
+        self.before_training: Callable[[], None] = lambda: None
         self._last_loss: float | None = None
         #: The samples of this step, by the `id` of the module that has counted them.
         self._samples: Counter[int] = Counter()
@@ -104,7 +106,7 @@ class Step:
 
     @property
     def has_gradients(self) -> bool:
-        return any(rows.parameter.grad is not None for rows in self._tables.values())
+        return any(rows.gradient is not None for rows in self._tables.values())
 
     @property
     def has_pushed(self) -> bool:
@@ -142,6 +144,11 @@ class Step:
     def detach(self) -> None:
         if self.is_attached:
             self._end(State.DETACHED)
+            self._close_tables()
+
+    def _close_tables(self) -> None:
+        for rows in self._tables.values():
+            rows.close()
 
     def overwrite(self, values: Sequence[Floats]) -> None:
         """Gives the model the job's dense values, whatever has happened to its own."""
@@ -170,6 +177,7 @@ class Step:
         native = self.require_job()
         if trains:
             self._session.close_loop()
+            self.before_training()
             self._last_loss = None
             self._reported_frozen.clear()
             self._forget_items()
@@ -226,6 +234,8 @@ class Step:
         self._forget_items()
         self._is_void = end is not None and end.is_step_void
         has_best_model = end is not None and end.has_best_model
+        if has_best_model:
+            self._mirror.forget_changes()
         # The statistics of accumulated batches belong to a step that may follow the loop.
         is_finite = (buffer.tensor.isfinite().all() for buffer in self._mirror.buffers)
         self.refresh(keep_buffers=self.has_gradients and not has_best_model and all(is_finite))
@@ -259,6 +269,8 @@ class Step:
         native = self.require_job()
         native.check_process()
         if trains:
+            if not (self.has_pushed or self.is_open):
+                self.before_training()
             self.resume_training()
             self.begin_forward(is_root=False)
         with record_function("downpour::lookup"):
@@ -291,6 +303,7 @@ class Step:
     def push(self, loss: Tensor | float | None) -> None:
         """Ends the step, and sends its gradients and the changes of its buffers."""
         native = self.require_job()
+        self._close_tables()
         if self._is_void:
             self._drop(native)
         else:
@@ -310,9 +323,9 @@ class Step:
             losses = transfer.add({"loss": loss} if isinstance(loss, Tensor) else {})
             gradients = transfer.add(
                 {
-                    rows: rows.parameter.grad
+                    rows: gradient
                     for rows in self._tables.values()
-                    if rows.parameter.grad is not None and len(rows.keys)
+                    if (gradient := rows.gradient) is not None and len(rows.keys)
                 }
             )
             dense = self._mirror.read(transfer, with_parameters=compares_all)
@@ -375,7 +388,7 @@ class Step:
 
     def _warn_of_missing_gradients(self) -> None:
         trainable = [rows for rows in self._tables.values() if rows.parameter.requires_grad]
-        missing = [rows for rows in trainable if rows.parameter.grad is None]
+        missing = [rows for rows in trainable if rows.gradient is None]
         if len(missing) < len(trainable):
             missing = [rows for rows in missing if rows.expects_gradient]
         if missing:
@@ -403,12 +416,18 @@ class Step:
         """Gives the job the changes of buffers that no push will bring it."""
         if not self.is_open:
             self._mirror.store_assigned_buffers()
+        self._store_changes()
         self._mirror.store_exact_buffers()
+
+    def _store_changes(self) -> None:
+        # The changes of a step must reach the job together with its gradients, or not at all.
+        if not (self.is_open and (self.has_gradients or self._batch_rows is not None)):
+            self._mirror.store_changes()
 
     def catch_up(self) -> None:
         """Brings the dense weights up to date, unless a step depends on them."""
         if self.is_live and self._state is not State.OPEN:
-            self.refresh()
+            self._pull_dense(keep_buffers=False)
         self.make_exact()
 
     def make_exact(self) -> None:
@@ -426,9 +445,16 @@ class Step:
             self._is_inexact = True
 
     def refresh(self, keep_buffers: bool = False) -> None:
-        """Waits for this worker's pushes, and loads the job's dense values."""
+        """Gives the job all that this worker has changed, and loads the job's dense values."""
+        self.require_job()
+        self._store_changes()
+        self._pull_dense(keep_buffers)
+
+    def _pull_dense(self, keep_buffers: bool) -> None:
         native = self.require_job()
         mirror = self._mirror
+        if not self.has_gradients:
+            self._close_tables()
         parameters = {variable: variable.tensor for variable in mirror.parameters}
         self._check_unchanged(download(parameters))
         if not self.is_open:

@@ -2,10 +2,12 @@
 
 import logging
 from collections import Counter
+from collections.abc import Mapping
 
 from torch import nn
 
 from downpour import _native
+from downpour._training._mirror import MergeRule
 from downpour._training._model import AttachedModel
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
@@ -47,10 +49,22 @@ class Worker:
             self._model.detach()
         self._model = model
 
-    def new_model(self, module: nn.Module, trains: bool, shares_dense: bool) -> AttachedModel:
+    def new_model(
+        self,
+        module: nn.Module,
+        trains: bool,
+        shares_dense: bool,
+        merge_rules: Mapping[str, MergeRule] | None = None,
+    ) -> AttachedModel:
         """Returns a model that replaces the current one once it is attached."""
         return AttachedModel(
-            self.session, self.state_dicts, self.set_model, module, trains, shares_dense
+            self.session,
+            self.state_dicts,
+            self.set_model,
+            module,
+            trains,
+            shares_dense,
+            merge_rules or {},
         )
 
     def table(self, name: str) -> Table:

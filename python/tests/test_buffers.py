@@ -1,0 +1,200 @@
+"""The merge rules of buffers, for one worker and for several."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+import torch
+from support import DEVICE, SCHEMA, write_clicks
+from torch import nn
+
+import downpour
+
+RULES = {"count": "sum", "total": "sum", "peak": "max", "top": "max"}
+
+
+class Observer(nn.Module):
+    """Has a buffer of each type and rule. The count needs a carry, and more than a float's bits."""
+
+    def __init__(self):
+        super().__init__()
+        self.item = downpour.nn.Embedding("t", 4)
+        self.count = nn.Buffer(torch.tensor(2**48 - 1))
+        self.total = nn.Buffer(torch.zeros(()))
+        self.peak = nn.Buffer(torch.tensor(-torch.inf))
+        self.top = nn.Buffer(torch.tensor(0, dtype=torch.int32))
+        self.level = nn.Buffer(torch.zeros(()))
+        self.stamp = nn.Buffer(torch.tensor(0))
+        self.slots = nn.Buffer(torch.zeros(3))
+        self.is_seen = nn.Buffer(torch.zeros(3, dtype=torch.bool))
+        self.to(DEVICE)
+
+    def observe(self, value, slot):
+        self.count += 1
+        self.total += value
+        self.peak = self.peak.clamp(min=value)
+        self.top.clamp_(min=value)
+        self.level.data.fill_(value)
+        self.stamp.fill_(value)
+        self.slots[slot].fill_(value)
+        self.is_seen[slot].fill_(True)
+
+    def forward(self, value, slot=0):
+        self.observe(value, slot)
+        return self.item(torch.tensor([1])).sum()
+
+
+def values(model):
+    return {name: buffer.tolist() for name, buffer in model.named_buffers()}
+
+
+def stored(cluster, job, **options):
+    with cluster.open(job.name, **options) as reader:
+        reader.attach(model := Observer())
+        return values(model)
+
+
+def after_three_workers(level, stamp):
+    return {
+        "count": 2**48 + 2,
+        "total": 135_535,
+        "peak": 70_000,
+        "top": 70_000,
+        "level": level,
+        "stamp": stamp,
+        "slots": [70_000, 65_535, 0],
+        "is_seen": [True, True, True],
+    }
+
+
+def test_overlapping_steps_merge_each_element_by_its_rule(cluster, job, tmp_path):
+    with cluster.job(job.name, worker=1) as second, cluster.job(job.name, worker=2) as third:
+        models = [Observer() for _ in range(3)]
+        optimizers = [
+            own.optimizer(model, buffers=RULES)
+            for own, model in zip((job, second, third), models, strict=True)
+        ]
+        for slot, value in enumerate([70_000, 65_535, 0]):
+            models[slot](value, slot).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+    # The third worker has left these two as they were.
+    expected = after_three_workers(level=65_535, stamp=65_535)
+    job.refresh()
+    assert values(models[0]) == expected
+    job.save(tmp_path)
+    assert stored(cluster, job, checkpoint=tmp_path) == expected
+
+
+def test_a_round_merges_in_no_order(cluster):
+    with ExitStack() as stack, ThreadPoolExecutor(3) as pool:
+        options = {"shards": 2, "workers": 3, "consistency": "sync"}
+        jobs = [cluster.job("merged-round", worker=index, **options) for index in range(3)]
+        for own in jobs:
+            stack.enter_context(own)
+        models = [Observer() for _ in jobs]
+        optimizers = [
+            own.optimizer(model, buffers=RULES) for own, model in zip(jobs, models, strict=True)
+        ]
+
+        def step(slot, value):
+            models[slot](value, slot).backward()
+            optimizers[slot].step()
+
+        list(pool.map(step, range(3), [70_000, 65_535, 0]))
+    cluster.delete_job("merged-round")
+    assert values(models[0]) == after_three_workers(level=67_767.5, stamp=70_000)
+
+
+@pytest.mark.device
+@pytest.mark.parametrize("source", ["own batches", "async", "sync"])
+def test_one_worker_has_the_buffers_of_plain_pytorch(cluster, job, tmp_path, source):
+    model = Observer()
+    plain = Observer()
+    optimizer = job.optimizer(model, buffers=RULES)
+    data = range(12)
+    if source != "own batches":
+        job.consistency = source
+        clicks = write_clicks(tmp_path / "clicks.parquet", 48)
+        data = job.loader(clicks, SCHEMA, 4, pipeline_depth=3)
+        data.look_ahead = 0
+    for step, _ in enumerate(data):
+        assert values(model) == values(plain), step
+        model(step * 7 % 5, step % 3).backward()
+        plain.observe(step * 7 % 5, step % 3)
+        if step == 2:
+            continue
+        if step != 4:
+            optimizer.step()
+        optimizer.zero_grad()
+        if step == 6:
+            model.eval().train()
+        for own in (model, plain):
+            if step == 8:
+                own.total.zero_()
+                own.top.fill_(-3)
+            elif step % 2:
+                own.observe(step, 1)
+    job.refresh()
+    assert values(model) == values(plain) == stored(cluster, job)
+
+
+def test_changes_between_steps_add_up_and_a_reset_counts_once(cluster, job):
+    with cluster.job(job.name, worker=1) as second:
+        models = [Observer(), Observer()]
+        workers = list(zip((job, second), models, strict=True))
+        for own, model in workers:
+            own.optimizer(model, buffers=RULES)
+        for model in models:
+            model.total += 5
+        for own in (job, second, job):
+            own.refresh()
+        assert [model.total for model in models] == [10, 10]
+        for model in models:
+            model.total.zero_()
+        for own in (job, second):
+            own.refresh()
+    assert stored(cluster, job)["total"] == 0
+
+
+def test_large_integers_are_merged_on_several_shards(cluster, job):
+    with cluster.job(job.name, worker=1) as second:
+        models = [nn.Linear(1, 1), nn.Linear(1, 1)]
+        optimizers = []
+        for own, model in zip((job, second), models, strict=True):
+            model.counts = nn.Buffer(torch.full([9_000], 65_535))
+            optimizers.append(own.optimizer(model, buffers={"counts": "sum"}))
+        for model, optimizer in zip(models, optimizers, strict=True):
+            model.counts -= torch.arange(9_000) * 9
+            optimizer.step()
+    assert models[1].counts.equal(65_535 - torch.arange(9_000) * 18)
+
+
+def test_the_job_keeps_its_rule(cluster, job, tmp_path):
+    job.optimizer(Observer(), buffers=RULES)
+    job.restore(job.save(tmp_path), tmp_path)
+    with pytest.raises(downpour.UsageError, match=r'model/count/parts" by "sum".* by "last"'):
+        job.optimizer(Observer())
+
+
+def test_what_cannot_be_merged_is_refused(job):
+    for buffers, problem in [
+        ({"count": "mean"}, r"buffers\['count'\] must be"),
+        ({"item.rows": "sum"}, "no persistent buffer 'item.rows'"),
+        ({"is_seen": "sum"}, "cannot sum is_seen"),
+        ({"peak": "sum"}, "cannot sum peak"),
+    ]:
+        with pytest.raises(ValueError, match=problem):
+            job.optimizer(Observer(), buffers=buffers)
+    with pytest.raises(downpour.UsageError, match="dense=None"):
+        job.optimizer(Observer(), dense=None, buffers=RULES)
+    model = Observer()
+    optimizer = job.optimizer(model, buffers=RULES)
+    model(3).backward()
+    model.top.fill_(-1)
+    with pytest.raises(downpour.UsageError, match="has lowered buffer top"):
+        optimizer.step()
+    optimizer.zero_grad()
+    model.level.fill_(torch.inf)
+    with pytest.raises(downpour.UsageError, match="level is no longer finite"):
+        job.refresh()
