@@ -14,7 +14,7 @@ from downpour._base import _check, _device
 from downpour._base._signals import is_failure
 from downpour._evaluation import _evaluate, _retrieval
 from downpour._evaluation._progressive import ProgressiveValidation
-from downpour._training._optimizer import RuleSource
+from downpour._training._groups import RuleSource
 from downpour._training._loader import (
     Loader,
     LoaderOptions,

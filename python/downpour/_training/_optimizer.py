@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, NoReturn, TypeGuard
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -12,125 +12,15 @@ from downpour._base import _check
 from downpour._base._environment import group_size
 from downpour._base._malloc import keep_freed_memory
 from downpour._training import _network
-from downpour._training._mirror import Definition, Variable
+from downpour._training._groups import Member, RuleSource, checked_rule, defaults_of, make_groups
+from downpour._training._mirror import Definition
 from downpour._training._model import AttachedModel
 from downpour.errors import UsageError
-from downpour.nn._rows import TableRows
-from downpour.optim import SCHEDULE_OPTIONS, SGD, Adagrad, Adam, AdamW, RMSprop, Rule
 
 _log = logging.getLogger("downpour")
 
-_Member = TableRows | Variable
-RuleSource = Rule | type[torch.optim.Optimizer] | partial[torch.optim.Optimizer]
-
-_RULES: dict[type, Callable[..., Rule]] = {
-    getattr(torch.optim, rule.__name__): rule for rule in (SGD, Adagrad, RMSprop, Adam, AdamW)
-}
-
-
-class _Group:
-    """The variables of a parameter group, and the settings that the servers have for them."""
-
-    def __init__(self, members: list[_Member], rule: Rule, name: object = None) -> None:
-        is_dense = isinstance(members[0], Variable)
-        if is_dense and (rule.is_for_tables_only or "clip_row_norm" in rule.options):
-            what = type(rule).__name__ if rule.is_for_tables_only else "clip_row_norm"
-            raise ValueError(f"dense: {what} applies only to tables")
-        self.members = members
-        self.rule = rule
-        self.scale = 1.0
-        self.changes = 0
-        self.names = [
-            member.name if isinstance(member, Variable) else member.table.name for member in members
-        ]
-        params = [
-            member.tensor if isinstance(member, Variable) else member.parameter
-            for member in members
-        ]
-        self.entry = {"params": params, **rule.options, **({} if name is None else {"name": name})}
-
-    def apply(self, entry: Mapping[str, Any], model: AttachedModel, force: bool = False) -> None:
-        """Sends the changes that a scheduler or the user has made to the group's `entry`."""
-        options = {name: entry[name] for name in self.rule.options if name != "lr"}
-        if any(value != self.rule.options[name] for name, value in options.items()):
-            rule = self.rule.with_options(options)
-            model.native.set_optimizers([(self.names, rule.definition())])
-            self.rule = rule
-            self.changes = self.changes + 1
-            if self.changes == 10:
-                _log.warning(
-                    "changing options other than lr takes a request to the coordinators, which "
-                    "slows down every step; for a cyclic scheduler, pass cycle_momentum=False"
-                )
-        for name in entry.keys() & _OPTIONS - self.rule.options.keys():
-            if entry[name]:
-                raise ValueError(f"param_groups: {self.rule} does not apply {name}; remove it")
-        scale = _check.number("lr", entry["lr"], 0) / (float(self.rule.options["lr"]) or 1.0)
-        if force or scale != self.scale:
-            model.native.set_lr_scale(self.names, scale)
-            self.scale = scale
-
-
-# Options that would have no effect in a group whose rule lacks them.
-_OPTIONS = {"amsgrad", "betas", "clip_row_norm", "lr_decay", "maximize", "momentum", "weight_decay"}
-_OPTIONS.update(SCHEDULE_OPTIONS)
-
-
-def _rule(argument: str, rule: object) -> Rule:
-    kind, options = (rule.func, rule.keywords) if isinstance(rule, partial) else (rule, {})
-    if isinstance(kind, type) and issubclass(kind, torch.optim.Optimizer):
-        if kind not in _RULES:
-            names = ", ".join(known.__name__ for known in _RULES)
-            raise ValueError(
-                f"{argument}: the servers cannot run {kind.__name__}; of torch.optim, use {names}"
-            )
-        return _RULES[kind](**options)
-    return _check.instance(argument, rule, Rule, "a rule such as downpour.optim.Adam(lr=1e-3)")
-
-
-def _is_several(params: object) -> TypeGuard[Iterable[object]]:
-    return isinstance(params, Iterable) and not isinstance(params, Tensor | str)
-
-
-def _groups(
-    model: AttachedModel, sparse: Rule, dense: Rule | None, given: Iterable[Mapping[str, object]]
-) -> list[_Group]:
-    """Returns the given groups, and then one each for the other tables and dense weights."""
-    known: dict[object, _Member] = {}
-    known.update(model.tables.items())
-    known.update(model.table_of.items())
-    known.update((id(variable.tensor), variable) for variable in model.mirror.parameters)
-    unused: dict[_Member, None] = dict.fromkeys(known.values())
-    groups = []
-
-    def add(members: list[_Member], options: dict[str, object]) -> None:
-        name = options.pop("name", None)
-        own = options.pop("rule", None)
-        for kind, rule in ((TableRows, sparse), (Variable, dense)):
-            if (of_kind := [member for member in members if isinstance(member, kind)]) and rule:
-                rule = rule if own is None else _rule("groups: rule", own)
-                groups.append(_Group(of_kind, rule.with_options(options), name))
-
-    for group in _check.instance("groups", given, Iterable, "a list of dictionaries"):  # type: ignore[type-abstract]
-        if not isinstance(group, Mapping) or "params" not in group:
-            raise TypeError("groups must be a list of dictionaries with the key 'params'")
-        options = dict(group)
-        params = options.pop("params")
-        members: dict[_Member, None] = {}
-        for param in params if _is_several(params) else [params]:
-            member = known.get(param if isinstance(param, str) else id(param))
-            if member is None:
-                what = repr(param) if isinstance(param, str) else f"a {type(param).__name__}"
-                raise ValueError(
-                    f"groups: {what} is not a table or a shared parameter of the model"
-                )
-            if member not in unused and member not in members:
-                raise ValueError("groups: a table or a parameter appears in more than one group")
-            unused.pop(member, None)
-            members[member] = None
-        add(list(members), options)
-    add(list(unused), {})
-    return groups
+#: The number of changes of other options than `lr` after which a warning names their cost.
+_FREQUENT_CHANGES = 10
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -138,11 +28,13 @@ class Optimizer(torch.optim.Optimizer):
 
     `param_groups` holds the groups that were passed, then one group with the other tables, and one
     with the other dense parameters. A change of `lr` applies to this worker's next step at no cost.
-    A change of another option applies to all workers.
+    A change of another option applies to all workers, or raises `UsageError` if the group's rule
+    lacks it. Other keys of a group are kept for the program.
 
     Between `backward()` and `step()`, a table's parameter has one row for each distinct ID of the
-    step, with shape `[ids, dim]`. The optimizer's state is on the servers and in the job's
-    checkpoints, so `state_dict()` has only the groups.
+    step, with shape `[ids, dim]`. Combining its `grad` with one for other IDs raises `UsageError`.
+    The optimizer's state is on the servers and in the job's checkpoints, so `state_dict()` has only
+    the groups.
 
     Examples:
         >>> job = cluster.job("descent")
@@ -166,31 +58,60 @@ class Optimizer(torch.optim.Optimizer):
         skip_nonfinite: bool,
     ) -> None:
         self._model = model
-        dense = None if dense is None else _rule("dense", dense)
-        self._groups = _groups(model, _rule("sparse", sparse), dense, groups)
-        # Schedulers look here for the options that they may set in every group.
-        first, *others = (group.rule.options for group in self._groups)
-        defaults = {
-            key: value for key, value in first.items() if all(key in options for options in others)
-        }
+        sparse = checked_rule("sparse", sparse)
+        dense = sparse if dense is None else checked_rule("dense", dense)
+        self._groups = make_groups(model, sparse, dense, groups)
         self._is_built = False
-        super().__init__([group.entry for group in self._groups], defaults)
+        super().__init__([group.entry for group in self._groups], {})
         self._is_built = True
+        # The constructor would have copied these into the groups that lack them.
+        self.defaults = defaults_of(self._groups, sparse, dense)
+        self._changes = 0
+        model.step.before_training = self._send_rules
         keep_freed_memory()
         model.attach_again = partial(self._attach, skip_nonfinite)
         self._attach(skip_nonfinite)
 
     def _attach(self, skip_nonfinite: bool) -> None:
         model = self._model
-        rules: dict[_Member, Definition] = {}
+        rules: dict[Member, Definition] = {}
         for group in self._groups:
-            rules.update(dict.fromkeys(group.members, group.rule.definition()))
+            for part in group.parts:
+                rules.update(dict.fromkeys(part.members, part.rule.definition()))
         model.attach(rules.__getitem__, skip_nonfinite)
         # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
         has_all_reduce = group_size() > 0 and not model.shares_dense
         model.native.set_lockstep(has_all_reduce or model.session.is_lockstep)
+        self._send_rates(force=True)
+
+    def _send_rules(self) -> None:
+        """Sends the changes that a scheduler or the program has made to options other than `lr`."""
+        groups = list(zip(self._groups, self.param_groups, strict=False))
+        if len(self._groups) != len(self.param_groups) or not all(
+            group.has_params(entry["params"]) for group, entry in groups
+        ):
+            raise UsageError(
+                "the groups in param_groups and their 'params' cannot be added, removed or "
+                "reordered; pass `groups` to job.optimizer(), or freeze with requires_grad_(False)"
+            )
+        rules = {}
+        for group, entry in groups:
+            rules.update(group.changed_rules(entry))
+        if rules:
+            changes = [(part.names, rule.definition()) for part, rule in rules.items()]
+            self._model.native.set_optimizers(changes)
+            for group, entry in groups:
+                group.adopt(entry, rules)
+            self._changes += 1
+            if self._changes == _FREQUENT_CHANGES:
+                _log.warning(
+                    "changing options other than lr takes a request to the coordinators, which "
+                    "slows down every step; for a cyclic scheduler, pass cycle_momentum=False"
+                )
+
+    def _send_rates(self, force: bool = False) -> None:
         for group, entry in zip(self._groups, self.param_groups, strict=True):
-            group.apply(entry, model, force=True)
+            group.send_rate(_check.number("lr", entry["lr"], 0), self._model, force)
 
     def parameters(self) -> Iterator[nn.Parameter]:
         """Yields the parameters of all groups, for example for `clip_grad_norm_`."""
@@ -202,6 +123,19 @@ class Optimizer(torch.optim.Optimizer):
         if self._is_built:
             raise UsageError("param_group cannot be added later; pass `groups` to job.optimizer()")
         super().add_param_group(param_group)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Loads the groups of `state_dict()`.
+
+        Raises:
+            UsageError: The state dict has the state of parameters, as those of `torch.optim` do.
+        """
+        if state_dict.get("state"):
+            raise UsageError(
+                "state_dict has the state of another optimizer, which cannot be moved to the "
+                "servers; to load only its groups, set state_dict['state'] = {}"
+            )
+        super().load_state_dict(state_dict)
 
     @torch.compiler.disable
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -250,8 +184,10 @@ class Optimizer(torch.optim.Optimizer):
         if (scale := getattr(self, "grad_scale", None)) is not None:
             for scaled in (param.grad for param in self.parameters() if param.grad is not None):
                 scaled.div_(scale.to(scaled.device))
-        for group, entry in zip(self._groups, self.param_groups, strict=True):
-            group.apply(entry, model)
+        self._send_rules()
+        self._send_rates()
+        for group in self._groups:
+            group.note_step()
         if not model.step.has_pushed:
             _network.withdraw_if_changed(model.native, model.fingerprint)
         model.step.push(loss)
