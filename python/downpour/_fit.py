@@ -243,9 +243,9 @@ class SchemaLoss:
         results = self._run(batch) if self._kinds else self._run_first(batch)
         labels = batch.labels.reshape(results.shape).to(results)
         weights = (~labels.isnan()).to(results)
-        if batch.weights is not None:
-            weights = weights * batch.weights.to(results).unsqueeze(1)
-        weights = weights / weights.sum(0).clamp(min=torch.finfo(weights.dtype).tiny)
+        weights = weights / weights.sum(0).clamp(min=1)
+        if batch.loss_weights is not None:
+            weights = weights * batch.loss_weights.to(results).unsqueeze(1)
         labels = labels.nan_to_num()
         losses = [
             self._losses(index, results[:, index], labels[:, index])

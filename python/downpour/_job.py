@@ -114,6 +114,47 @@ class Job:
         return self._native.warnings()
 
     @property
+    def progress(self) -> int:
+        """The number of samples that all workers have trained, over all loops and restarts.
+
+        It drives the job's schedules and `Optimizer.follow_progress`. During a step, it is the
+        number before that step, and costs nothing. It is exact with one worker and in synchronous
+        rounds, and may otherwise lack the latest steps of other workers. Between steps, it waits
+        for this worker's pushes and asks a server (docs/reference/training.md#progress).
+        """
+        return self._native.progress()
+
+    def loss_weights(self, weights: torch.Tensor) -> torch.Tensor:
+        """Divides the sample weights of a batch by the mean weight of the whole job.
+
+        Multiply the samples' losses by the result, and take their plain mean. Dividing by the sum
+        of the batch's own weights would cancel them in small or sorted batches. Call this once for
+        each training batch, because the next step adds `weights` to the job's mean. A batch of
+        `loader` already has the result in `batch.loss_weights`
+        (docs/reference/training.md#sample-weights).
+
+        Args:
+            weights: The sample weights, of any shape and on any device.
+
+        Raises:
+            UsageError: A weight is negative or not finite.
+
+        Examples:
+            >>> job = cluster.job("weighted")
+            >>> items = downpour.nn.Embedding("item", 1)
+            >>> optimizer = job.optimizer(items)
+            >>> for seconds in torch.tensor([[10.0, 30.0], [60.0, 60.0]]):
+            ...     losses = items(torch.tensor([7, 8]))[:, 0].square()
+            ...     weights = job.loss_weights(seconds)
+            ...     (losses * weights).mean().backward()
+            ...     optimizer.step()
+            ...     print(weights.tolist())
+            [0.5, 1.5]
+            [1.5, 1.5]
+        """
+        return self._session.loss_weights(_check.instance("weights", weights, torch.Tensor))
+
+    @property
     def staleness(self) -> float:
         """The mean number of steps whose updates this worker's gradients have missed.
 
@@ -231,8 +272,9 @@ class Job:
             validation: Data to `evaluate` after each epoch, or a `Validation`. With data and no
                 `epochs`, training stops after 2 epochs without a better score, or after 100, and
                 keeps the best model. A retriever does not rank the items that a user has seen.
-            loss: Returns the mean loss of a batch. Default: the model's method `training_loss`, or
-                else the loss that the schema's labels define (docs/reference/schema.md#label).
+            loss: Returns the mean loss of a batch, with its `loss_weights`. Default: the model's
+                method `training_loss`, or else the loss that the schema's labels define
+                (docs/reference/schema.md#label).
             outputs: For the schema's loss, what the model's results are, as for `evaluate`.
             **options: Arguments of `loader`, such as `epochs` and `batch_size`. `device` defaults
                 to the model's.

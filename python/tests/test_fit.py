@@ -57,12 +57,14 @@ def test_loss_follows_the_weights_and_labels_of_the_schema(job, tmp_path):
         nn.MSELoss(reduction="none"),
     ]
     losses = []
+    seen = torch.empty(0)
     for batch in downpour.Dataset(path, schema, 20):
+        seen = torch.cat([seen, batch.weights])
         loss = 0
         for index, factor in enumerate([2, 0.25]):
             known = ~batch.labels[:, index].isnan()
             each = functions[index](reference(batch)[known, index], batch.labels[known, index])
-            loss += factor * (each * batch.weights[known] / batch.weights[known].sum()).sum()
+            loss += factor * (each * batch.weights[known] / seen.mean() / known.sum()).sum()
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()

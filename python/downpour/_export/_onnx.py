@@ -106,7 +106,7 @@ class _Batch(Batch):
         self.number = None
         self.sparse = take(prefix + "sparse", batch.sparse)
         self.numbers = take(prefix + "numbers", batch.numbers, "numbers")
-        for name in ("labels", "weights", "users"):
+        for name in ("labels", "weights", "loss_weights", "users"):
             setattr(self, name, take(prefix + name, getattr(batch, name)))
 
     def __getitem__(self, name: str) -> Tensor:

@@ -464,6 +464,8 @@ class Loader:
                     continue
                 starts_over = False
                 batch = Batch(self.schema, columns, event.number)
+                if trains and batch.weights is not None:
+                    batch.loss_weights = self._session.loss_weights(batch.weights)
                 if self._progressive is not None:
                     self._progressive.expect(batch, columns, event)
                 if trains and size > longest:

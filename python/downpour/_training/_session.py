@@ -5,6 +5,8 @@ import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 
+import torch
+from torch import Tensor
 from torch.profiler import record_function
 
 from downpour import _native
@@ -93,6 +95,8 @@ class Session:
         self.keeps_all = False
         #: Whether a trainer makes the workers wait for each other between their steps.
         self.is_lockstep = False
+        #: The number of steps that this session has pushed.
+        self.pushes = 0
         self.saves = Saves(checkpoints)
         self.key_kinds = KeyKinds()
         for feature in schema.features if (schema := self.schema) else ():
@@ -164,8 +168,14 @@ class Session:
         """Returns the new dense values, unless a loop's next batch brings them."""
         _signals.exit_if_terminated()
         self._note_update()
+        self.pushes += 1
         with record_function("downpour::push"):
             return self.native.push(tables, dense, samples, loss, computation)
+
+    def loss_weights(self, weights: Tensor) -> Tensor:
+        """Divides the sample weights of a batch by the job's mean weight, which then has them."""
+        values = weights.detach().to("cpu", torch.float32).numpy().ravel()
+        return weights / self.native.mean_weight(values)
 
     def write_rows(self, table: str, keys: Keys, rows: Floats) -> None:
         self._note_update()

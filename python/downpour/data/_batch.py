@@ -63,6 +63,9 @@ class Batch:
         labels: Shape `[batch]` for one label, and otherwise `[batch, labels]`. A missing label is
             NaN.
         weights: The sample weights with shape `[batch]`, if the schema has a `weight` column.
+        loss_weights: The factors for the samples' losses, of which the plain mean is the batch's
+            loss. A training loader divides `weights` by the job's mean weight, as
+            `Job.loss_weights` does. In any other batch, they are `weights`.
         users: The hashed user IDs with shape `[batch]`, if the schema has a `user` column.
         epoch: The epoch that the samples belong to, counted from 0.
 
@@ -97,6 +100,7 @@ class Batch:
         labels = torch.from_numpy(matrix)
         self.labels = labels[:, 0] if len(schema.labels) == 1 else labels
         self.weights = optional(columns.weights)
+        self.loss_weights = self.weights
         self.users = optional(columns.users)
         self.epoch = columns.epoch
         #: The loader's number for the batch, which copies on other devices keep.

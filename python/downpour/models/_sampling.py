@@ -5,13 +5,19 @@ from torch import Tensor
 from downpour import PADDING, Batch
 
 
-def positive_weights(batch: Batch, items: Tensor) -> Tensor:
-    """Returns the sample weights, with 0 where the item is missing or the label is not positive."""
-    weights = (items != PADDING).to(batch.numbers)
+def positive_mean(
+    losses: Tensor, batch: Batch, items: Tensor, samples: Tensor | slice = slice(None)
+) -> Tensor:
+    """Returns the mean loss of the samples that have an item, and no label or a positive one.
+
+    Args:
+        losses: Shape `[losses]`. They are multiplied by the batch's `loss_weights`.
+        batch: The samples.
+        items: The item of each sample, with shape `[batch]`.
+        samples: The sample of each loss. Default: each sample has one.
+    """
+    counted = (items != PADDING).to(batch.numbers)
     if batch.labels.numel():
-        weights = weights * (batch.labels.reshape(len(batch), -1)[:, 0] > 0)
-    return weights if batch.weights is None else weights * batch.weights
-
-
-def weighted_mean(losses: Tensor, weights: Tensor) -> Tensor:
-    return (losses * weights).sum() / weights.sum().clamp(min=1e-30)
+        counted = counted * (batch.labels.reshape(len(batch), -1)[:, 0] > 0)
+    weights = counted if batch.loss_weights is None else counted * batch.loss_weights
+    return (losses * weights[samples]).sum() / counted[samples].sum().clamp(min=1)

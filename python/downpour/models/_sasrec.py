@@ -129,8 +129,8 @@ class SASRec(nn.Module):
         positive = (queries * self.items(targets)).sum(1)
         negative = queries @ self.item_vectors(drawn).T  # [targets, negatives]
         losses = F.softplus(negative.logsumexp(1) - positive)
-        weights = _sampling.positive_weights(batch, item.where(item != PADDING, history[:, 0]))
-        return _sampling.weighted_mean(losses, weights[places // history.shape[1]])
+        any_item = item.where(item != PADDING, history[:, 0])
+        return _sampling.positive_mean(losses, batch, any_item, places // history.shape[1])
 
 
 def _with_item(schema: Schema) -> Schema:

@@ -141,8 +141,8 @@ class TwoTower(nn.Module):
         """Returns the mean loss of a batch."""
         vectors = self(batch)
         items = vectors["item"]
-        keys = batch[self.item_feature].cpu()
-        weights = _sampling.positive_weights(batch, keys)
+        own_keys = batch[self.item_feature].cpu()
+        keys = own_keys
         rate = 0.0
         if self.uniform_negatives:
             drawn, rate = self.item_set.sample(self.uniform_negatives)
@@ -153,4 +153,4 @@ class TwoTower(nn.Module):
             offsets -= (len(batch) * self.item_set.shares(keys) + rate).log()
         # Other copies of a sample's item are not masked, because the correction counts on them.
         logits = vectors["user"] @ items.T + offsets.to(items.device)  # [batch, candidates]
-        return _sampling.weighted_mean(-logits.log_softmax(1).diagonal(), weights)
+        return _sampling.positive_mean(-logits.log_softmax(1).diagonal(), batch, own_keys)
