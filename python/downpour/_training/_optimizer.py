@@ -7,6 +7,7 @@ from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from downpour._base import _check
 from downpour._base._environment import group_size
@@ -15,6 +16,7 @@ from downpour._training import _network
 from downpour._training._groups import Member, RuleSource, checked_rule, defaults_of, make_groups
 from downpour._training._mirror import Definition
 from downpour._training._model import AttachedModel
+from downpour._training._scheduler import Scheduling
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
@@ -68,6 +70,7 @@ class Optimizer(torch.optim.Optimizer):
         self.defaults = defaults_of(self._groups, sparse, dense)
         self._changes = 0
         model.step.before_training = self._send_rules
+        self._scheduling = Scheduling(self, model.session)
         keep_freed_memory()
         model.attach_again = partial(self._attach, skip_nonfinite)
         self._attach(skip_nonfinite)
@@ -118,6 +121,39 @@ class Optimizer(torch.optim.Optimizer):
         for group in self.param_groups:
             yield from group["params"]
 
+    def follow_progress(
+        self, scheduler: LRScheduler, samples_per_step: int, *, start: int = 0
+    ) -> None:
+        """Lets `Job.progress` drive a scheduler, in place of the calls of `scheduler.step()`.
+
+        Each `step()` first brings the scheduler to step `(job.progress - start) //
+        samples_per_step`. The rates thus depend neither on the number of workers nor on restarts,
+        and the scheduler needs no saved state. A later call replaces the scheduler.
+
+        Args:
+            scheduler: A new scheduler of `torch.optim.lr_scheduler` for this optimizer.
+            samples_per_step: The samples of all workers that make one step of the scheduler, such
+                as the batch size, or the size of the data for a scheduler that counts epochs.
+            start: The progress at which the schedule begins, in samples.
+
+        Raises:
+            TypeError: The scheduler is a `ReduceLROnPlateau`.
+            ValueError: The scheduler has been stepped, or the optimizer has loaded a state dict.
+
+        Examples:
+            >>> job = cluster.job("scheduled")
+            >>> items = downpour.nn.Embedding("item", 1, init=downpour.init.Constant(0.0))
+            >>> optimizer = job.optimizer(items, sparse=downpour.optim.SGD(lr=1.0))
+            >>> scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
+            >>> optimizer.follow_progress(scheduler, samples_per_step=2)
+            >>> for ids in torch.arange(6).view(3, 2):
+            ...     items(ids).sum().backward()
+            ...     optimizer.step()
+            >>> job.table("item").read([0, 2, 4]).tolist()
+            [[-1.0], [-0.5], [-0.25]]
+        """
+        self._scheduling.follow(self, scheduler, samples_per_step, start)
+
     def add_param_group(self, param_group: dict[str, object]) -> None:
         """Raises `UsageError`: pass `groups` to `Job.optimizer` instead."""
         if self._is_built:
@@ -146,7 +182,11 @@ class Optimizer(torch.optim.Optimizer):
 
     @torch.compiler.disable
     def step(
-        self, closure: Callable[[], Any] | None = None, *, loss: Tensor | float | None = None
+        self,
+        closure: Callable[[], Any] | None = None,
+        *,
+        loss: Tensor | float | None = None,
+        samples: int | None = None,
     ) -> Any:
         """Pushes the gradients. The servers apply them exactly once.
 
@@ -157,6 +197,9 @@ class Optimizer(torch.optim.Optimizer):
             closure: A function that computes the gradients and returns the loss.
             loss: The mean loss of the step, for the progress bar, `psctl top` and the warning about
                 a loss that is far too high.
+            samples: What the step adds to `Job.progress`, unless its batches come from
+                `Job.loader`. Default: the first dimension of the IDs that the embedding modules
+                got in this step, summed over the calls of each, for the module with the fewest.
 
         Returns:
             The result of `closure`.
@@ -165,6 +208,7 @@ class Optimizer(torch.optim.Optimizer):
             NonFiniteError: The loss or a gradient is not finite. Nothing is pushed.
             ClusterError: This or an earlier push failed.
         """
+        samples = _check.optional_integer("samples", samples)
         result = None
         if closure is not None:
             with torch.enable_grad():
@@ -184,13 +228,14 @@ class Optimizer(torch.optim.Optimizer):
         if (scale := getattr(self, "grad_scale", None)) is not None:
             for scaled in (param.grad for param in self.parameters() if param.grad is not None):
                 scaled.div_(scale.to(scaled.device))
+        self._scheduling.before_step(self)
         self._send_rules()
         self._send_rates()
         for group in self._groups:
             group.note_step()
         if not model.step.has_pushed:
             _network.withdraw_if_changed(model.native, model.fingerprint)
-        model.step.push(loss)
+        model.step.push(loss, samples)
         return result
 
     def __reduce__(self) -> NoReturn:

@@ -300,14 +300,14 @@ class Step:
 
     # The events of an optimizer.
 
-    def push(self, loss: Tensor | float | None) -> None:
+    def push(self, loss: Tensor | float | None, samples: int | None) -> None:
         """Ends the step, and sends its gradients and the changes of its buffers."""
         native = self.require_job()
         self._close_tables()
         if self._is_void:
             self._drop(native)
         else:
-            self._send(native, loss)
+            self._send(native, loss, samples)
 
     def _drop(self, native: _native.Job) -> None:
         self._is_void = native.drop_step()
@@ -316,7 +316,7 @@ class Step:
         if (values := native.refresh()) is not None:
             self.overwrite(values)
 
-    def _send(self, native: _native.Job, loss: Tensor | float | None) -> None:
+    def _send(self, native: _native.Job, loss: Tensor | float | None, samples: int | None) -> None:
         compares_all = self.pushes < 2 or self.pushes % _COMPARE_ALL_STEPS == 0
         with record_function("downpour::download"):
             transfer = Download()
@@ -338,7 +338,8 @@ class Step:
         tables = [(rows.table.name, rows.keys, values) for rows, values in gradients.items()]
         if self._items is not None:
             tables += self._items.updates()
-        samples = min(self._samples.values(), default=1)
+        if samples is None:
+            samples = min(self._samples.values(), default=1)
         self._last_loss = float(losses["loss"][0]) if isinstance(loss, Tensor) else loss
         self._passes.note_step()
         # The step is over even if its push fails.

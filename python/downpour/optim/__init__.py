@@ -5,7 +5,8 @@ used, so momentum and weight decay do not move other rows. Every rule accepts `c
 scales the gradient of each table row down to at most that Euclidean norm.
 
 Every rule also accepts a schedule, which all workers share and checkpoints include
-(docs/guides/hyperparameters.md). A length is a number of steps, or a text such as "2epochs".
+(docs/guides/hyperparameters.md). A length is a number of steps, or a text such as "9000samples" or
+"2epochs". Each of them counts the work of all workers together.
 
 - `warm_up`: The length of a linear warm-up. Default: 0.
 - `lr_schedule`: "constant", "step" or "cosine". Default: "constant".

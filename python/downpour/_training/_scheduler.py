@@ -1,0 +1,121 @@
+"""Keeps a learning rate scheduler of PyTorch in line with the job's progress."""
+
+import copy
+import logging
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from downpour._base import _check
+from downpour._base._environment import group_size
+from downpour._training._session import Session
+from downpour.errors import UsageError
+
+_log = logging.getLogger("downpour")
+
+_SAMPLES_MAX = 2**64 - 1
+
+
+class _Follower:
+    """A scheduler that takes one step for every `samples_per_step` samples of the job."""
+
+    def __init__(self, scheduler: LRScheduler, samples_per_step: int, start: int) -> None:
+        self._scheduler = scheduler
+        self._samples_per_step = samples_per_step
+        self._start = start
+        self._initial_state = copy.deepcopy(scheduler.state_dict())
+        self._initial_options = [
+            {name: copy.deepcopy(value) for name, value in group.items() if name != "params"}
+            for group in scheduler.optimizer.param_groups
+        ]
+        self._steps = 0
+
+    def rewind(self) -> None:
+        """Returns to step 0. Most schedulers derive a rate from the last, so none can step back."""
+        self._scheduler.load_state_dict(copy.deepcopy(self._initial_state))
+        groups = self._scheduler.optimizer.param_groups
+        for group, options in zip(groups, self._initial_options, strict=True):
+            group.update(copy.deepcopy(options))
+        self._steps = 0
+
+    def move_to(self, progress: int) -> None:
+        # A ChainedScheduler has no count of its own.
+        if getattr(self._scheduler, "last_epoch", self._steps) != self._steps:
+            raise UsageError(
+                "the scheduler follows the job's progress, but the program has changed it too; "
+                "remove the calls of scheduler.step() and scheduler.load_state_dict()"
+            )
+        steps = max(progress - self._start, 0) // self._samples_per_step
+        if steps < self._steps:
+            self.rewind()
+        while self._steps < steps:
+            self._scheduler.step()
+            self._steps += 1
+
+
+class Scheduling:
+    """Steps the scheduler of an optimizer, or warns if it counts other steps than the job does."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, session: Session) -> None:
+        self._session = session
+        self._follower: _Follower | None = None
+        self._has_loaded_state = False
+        #: The job's steps that a loaded state accounts for. `None` until the step after the load.
+        self._restored_steps: int | None = 0
+        self._is_checking = True
+        optimizer.register_load_state_dict_post_hook(self._note_loaded_state)
+
+    def follow(
+        self,
+        optimizer: torch.optim.Optimizer,
+        scheduler: LRScheduler,
+        samples_per_step: int,
+        start: int,
+    ) -> None:
+        _check.instance("scheduler", scheduler, LRScheduler, "a torch.optim.lr_scheduler")
+        samples_per_step = _check.integer("samples_per_step", samples_per_step, 1, _SAMPLES_MAX)
+        start = _check.integer("start", start, 0, _SAMPLES_MAX)
+        if isinstance(scheduler, ReduceLROnPlateau):
+            raise TypeError(
+                "scheduler: ReduceLROnPlateau follows a metric, and not the progress; use "
+                "downpour.Validation(plateau_factor=...) instead"
+            )
+        if scheduler.optimizer is not optimizer:
+            raise ValueError("scheduler belongs to another optimizer; create it with this one")
+        if getattr(scheduler, "last_epoch", 0) != 0 or self._has_loaded_state:
+            raise ValueError(
+                "scheduler must be at its first step, because the job's progress restores it; call "
+                "follow_progress before any scheduler.step() or load_state_dict()"
+            )
+        self._follower = _Follower(scheduler, samples_per_step, start)
+
+    def _note_loaded_state(self, _: torch.optim.Optimizer) -> None:
+        self._has_loaded_state = True
+        self._restored_steps = None
+        if self._follower is not None:
+            self._follower.rewind()
+
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        if self._follower is not None:
+            self._follower.move_to(self._session.native.progress())
+        # Every scheduler that counts steps leaves this key in the groups.
+        elif self._is_checking and "initial_lr" in optimizer.param_groups[0]:
+            self._check_steps()
+
+    def _check_steps(self) -> None:
+        # Each rank of a process group counts its own steps, as with DistributedDataParallel, so
+        # only a resume is a fault. The other ranks may have taken their first step by now.
+        ranks = max(group_size(), 1)
+        missed = self._session.native.trained_steps() - ranks * self._session.pushes
+        if self._restored_steps is None:
+            self._restored_steps = missed
+        self._is_checking = ranks == 1
+        if missed - self._restored_steps >= ranks:
+            self._is_checking = False
+            _log.warning(
+                "job %r has steps of other workers or of an earlier run, which this worker's "
+                "learning rate scheduler does not count, so it lags behind; replace "
+                "scheduler.step() with one call of optimizer.follow_progress(scheduler, "
+                "samples_per_step=batch_size) before the loop",
+                self._session.name,
+            )
