@@ -98,6 +98,8 @@ class Model:
     items: list[int] = field(default_factory=list)
     #: How often each of `KEYS` has been in a step.
     seen: tuple[int, ...] = (0,) * len(KEYS)
+    #: The samples that the job has trained.
+    progress: int = 0
 
     def counts(self):
         return [self.rows.get(key, 0) for key in KEYS]
@@ -185,9 +187,8 @@ class Lifecycle(RuleBasedStateMachine):
         if not self.is_frozen:
             self.change({key: self.live.rows.get(key, 0) + times for key in keys})
         pairs = zip(KEYS, self.live.seen, strict=True)
-        self.live = replace(
-            self.live, seen=tuple(old + times * (key in keys) for key, old in pairs)
-        )
+        seen = tuple(old + times * (key in keys) for key, old in pairs)
+        self.live = replace(self.live, seen=seen, progress=self.live.progress + times * len(keys))
 
     @rule(keys=some_keys)
     def train(self, keys):
@@ -373,7 +374,7 @@ class Lifecycle(RuleBasedStateMachine):
             assert list(self.job.loader({"key": keys}, SCHEMA, seed=next(self.numbers)))
         else:
             self.join(fresh=True, warm_start=self.own / JOB)
-            self.live = replace(self.live, life=next(self.numbers), item_id="key")
+            self.live = replace(self.live, life=next(self.numbers), item_id="key", progress=0)
         self.catch_up(stream, 2)
         assert self.lag_records() == 0
         self.export(negated=False)
@@ -564,6 +565,7 @@ class Lifecycle(RuleBasedStateMachine):
     @invariant()
     def everything_agrees(self):
         assert counts(self.job) == self.live.counts()
+        assert self.job.progress == self.live.progress
         assert items(self.job) == self.live.items
         assert seen(self.job) == self.live.seen
         assert self.job.signature.ids.get("item") == self.live.item_id
@@ -584,6 +586,7 @@ class Lifecycle(RuleBasedStateMachine):
         expected = self.model_in(location)
         with self.cluster.connection.open(JOB, checkpoint=self.root / location) as restored:
             assert counts(restored) == expected.counts()
+            assert restored.progress == expected.progress
             assert items(restored) == expected.items
             assert seen(restored) == expected.seen
             assert restored.signature.ids.get("item") == expected.item_id
