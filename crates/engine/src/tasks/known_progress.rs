@@ -10,6 +10,8 @@ pub(crate) struct KnownProgress {
     job: JobProgress,
     /// The sample weights that the next push brings to the job.
     unpushed: JobProgress,
+    /// The divisor of the latest of those weights.
+    divisor: Option<f64>,
     manual_step: Weak<()>,
     /// Whether the round of the last push was skipped, because another member overflowed.
     has_overflowed: bool,
@@ -54,13 +56,19 @@ impl KnownProgress {
         } else {
             self.job.plus(self.unpushed).mean_weight()
         };
-        mean.unwrap_or(1.0)
+        *self.divisor.insert(mean.unwrap_or(1.0))
+    }
+
+    /// Returns the last result of [`KnownProgress::add_weights`] since the last push.
+    pub(crate) fn divisor(&self) -> Option<f64> {
+        self.divisor
     }
 
     /// Counts a step that is about to be pushed, and returns what it adds. Shard 0 ignores a step
     /// that it has counted before a fault.
     pub(crate) fn push(&mut self, samples: u64, is_counted: bool) -> JobProgress {
         let added = JobProgress::of_step(samples).plus(std::mem::take(&mut self.unpushed));
+        self.divisor = None;
         if !is_counted {
             self.job = self.job.plus(added);
         }

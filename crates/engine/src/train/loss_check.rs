@@ -95,7 +95,7 @@ impl Moments {
 #[derive(Clone, Copy, Debug, Default)]
 struct Sums {
     rows: f64,
-    /// The sum of the rows' sample weights.
+    /// The sum of the rows' sample weights, as the loss has used them.
     weight: f64,
     loss: f64,
     /// The loss of predicting 0.
@@ -150,8 +150,15 @@ impl LossCheck {
         }
     }
 
-    /// Adds a training step, whose loss and gradients are finite.
-    pub(crate) fn add_step(&mut self, batch: &Encoded, loss: Option<f64>, gradient_norm: f64) {
+    /// Adds a training step, whose loss and gradients are finite. `mean_weight` is the divisor of
+    /// its sample weights, if the loss has used that of the job.
+    pub(crate) fn add_step(
+        &mut self,
+        batch: &Encoded,
+        mean_weight: Option<f64>,
+        loss: Option<f64>,
+        gradient_norm: f64,
+    ) {
         self.add_labels(batch);
         let mut zero = 0.0;
         let mut moments = Vec::with_capacity(self.labels.len());
@@ -163,13 +170,14 @@ impl LossCheck {
         }
         let rows = batch.rows() as f64;
         let weights = batch.weights.iter().copied().map(f64::from);
-        let weight = if batch.weights.is_empty() { rows } else { weights.sum() };
+        let mean_weight = mean_weight.filter(|_| !batch.weights.is_empty());
+        let weight = mean_weight.map_or(rows, |mean| weights.sum::<f64>() / mean);
         let (loss, gradient_norm) = loss.map_or((0.0, gradient_norm), |loss| (loss, 0.0));
         let step = Sums {
             rows,
             weight,
             loss: loss * rows,
-            zero: zero * rows,
+            zero: zero * weight,
             gradient_norm: gradient_norm * rows,
         };
         (self.steps, self.total) = (self.steps + 1, self.total.plus(&step));
@@ -239,8 +247,8 @@ impl LossCheck {
             let steps = self.last_steps().map(|(_, moments)| moments[at]);
             steps.fold(Moments::default(), Moments::plus).training_baselines(label).1
         });
-        // The loss divides the sample weights by their mean over all steps, not over these.
-        let scale = (recent.weight / recent.rows) / (self.total.weight / self.total.rows);
+        // The loss divides the sample weights by the mean of the job, not that of these steps.
+        let scale = recent.weight / recent.rows;
         let constant = scale * constants.sum::<f64>();
         let loss = recent.loss / recent.rows;
         (constant > 0.0 && loss >= constant).then(|| {
@@ -334,7 +342,7 @@ mod tests {
     fn trained((schema, batch): &(Schema, Encoded), losses: &[(usize, f64)]) -> LossCheck {
         let mut check = LossCheck::new(schema.labels(), LabelUse::SchemaLoss);
         for &(steps, loss) in losses {
-            (0..steps).for_each(|_| check.add_step(batch, Some(loss), 1.0));
+            (0..steps).for_each(|_| check.add_step(batch, None, Some(loss), 1.0));
         }
         check
     }
@@ -389,6 +397,18 @@ mod tests {
     }
 
     #[test]
+    fn heavy_samples_raise_the_loss_of_a_constant_too() {
+        let (schema, mut batch) = batch("", &[0.0, 1.0]);
+        batch.weights = vec![20.0; 100];
+        for (loss, warns) in [(6.0, false), (7.0, true)] {
+            let mut check = LossCheck::new(schema.labels(), LabelUse::SchemaLoss);
+            (0..20).for_each(|_| check.add_step(&batch, Some(2.0), Some(loss), 1.0));
+            assert_eq!(check.training(None, true), None);
+            assert_eq!(check.unlearned(None).is_some(), warns);
+        }
+    }
+
+    #[test]
     fn regression_is_compared_with_the_variance_at_the_end() {
         let data = batch("objective = 'regression'", &[999.0, 1001.0]);
         let slow = trained(&data, &[(30, 9e5)]);
@@ -405,7 +425,7 @@ mod tests {
         {
             let mut check = LossCheck::new(schema.labels(), LabelUse::Custom);
             let due = (0..350).filter(|_| {
-                check.add_step(&batch, loss, norm);
+                check.add_step(&batch, None, loss, norm);
                 check.is_due()
             });
             assert_eq!(due.count(), 2);

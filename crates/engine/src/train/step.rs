@@ -258,7 +258,8 @@ impl Context {
         let samples = if not_finite.is_none() { source.samples } else { 0 };
         if not_finite.is_none() {
             let gradient_norm = (tables.squares() + dense.squares()).sqrt();
-            self.losses.lock().add_step(source.batch, loss, gradient_norm);
+            let mean_weight = self.known_progress.lock().divisor();
+            self.losses.lock().add_step(source.batch, mean_weight, loss, gradient_norm);
         }
         let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
         self.metrics.lock().step(&record);
