@@ -10,12 +10,9 @@ workers paused for over 1.5 times as long as a full checkpoint and a restore tak
 fail that check, because a pause also has a fixed part.
 """
 
-import argparse
 import json
 import multiprocessing
-import shutil
 import sys
-import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +20,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
+import scenario
 import torch
 
 import downpour
@@ -141,17 +139,8 @@ def run(stack, directory, megabytes):
     return report
 
 
-def main():
-    formatter = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
-    parser.add_argument("--scenario", choices=["reshard"], help=argparse.SUPPRESS)
-    parser.add_argument("--megabytes", type=int, default=2048, help="MiB of rows; default: 2048")
-    parser.add_argument("-o", "--output", choices=["table", "json"], default="table")
-    args = parser.parse_args()
-    if args.megabytes < 1:
-        parser.error("--megabytes must be at least 1")
-    directory = Path(tempfile.mkdtemp(prefix="downpour-reshard-"))
-    print(f"The logs are in {directory}, and are kept if the run fails", file=sys.stderr)
+def check(directory, args):
+    """Runs the scenario, prints its report, and exits if it has found a problem."""
     with ExitStack() as stack:
         report = run(stack, directory, args.megabytes)
     report["pause_ratio"] = max(report["pauses_s"]) / (report["checkpoint_s"] + report["restore_s"])
@@ -165,7 +154,16 @@ def main():
         problems.append(f"pause_ratio is over {PAUSE_RATIO_MAX}")
     if problems:
         sys.exit("\n".join(problems))
-    shutil.rmtree(directory)
+
+
+def main():
+    parser = scenario.parser("reshard", __doc__)
+    parser.add_argument("--megabytes", type=int, default=2048, help="MiB of rows; default: 2048")
+    args = parser.parse_args()
+    if args.megabytes < 1:
+        parser.error("--megabytes must be at least 1")
+    with scenario.directory("reshard") as directory:
+        check(directory, args)
 
 
 if __name__ == "__main__":

@@ -14,16 +14,13 @@ in the second, by the mean for threads and the median for the others. Short runs
 check, because the table is still filling.
 """
 
-import argparse
 import http.client
 import json
 import multiprocessing
 import os
-import shutil
 import signal
 import ssl
 import sys
-import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -33,6 +30,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import psutil
+import scenario
 import torch
 
 import downpour
@@ -327,18 +325,8 @@ def draw(samples, path):
     figure.savefig(path)
 
 
-def main():
-    formatter = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
-    parser.add_argument("--scenario", choices=["soak"], help=argparse.SUPPRESS)
-    parser.add_argument("--seconds", type=int, default=7200, help="default: 7200, at least 400")
-    parser.add_argument("--plot", default="target/soak.svg", help="default: target/soak.svg")
-    parser.add_argument("-o", "--output", choices=["table", "json"], default="table")
-    args = parser.parse_args()
-    if args.seconds < 400:
-        parser.error("--seconds must be at least 400, or the cluster cannot recover between faults")
-    directory = Path(tempfile.mkdtemp(prefix="downpour-soak-"))
-    print(f"The logs are in {directory}, and are kept if the run fails", file=sys.stderr)
+def check(directory, args):
+    """Runs the scenario, prints its report, and exits if it has found a problem."""
     with Soak(directory) as soak:
         soak.start()
         soak.run(args.seconds)
@@ -356,7 +344,17 @@ def main():
         print(pd.Series(report).to_string(), ratios.round(2), sep="\n\n")
     if soak.problems:
         sys.exit("\n".join(dict.fromkeys(soak.problems)))
-    shutil.rmtree(directory)
+
+
+def main():
+    parser = scenario.parser("soak", __doc__)
+    parser.add_argument("--seconds", type=int, default=7200, help="default: 7200, at least 400")
+    parser.add_argument("--plot", default="target/soak.svg", help="default: target/soak.svg")
+    args = parser.parse_args()
+    if args.seconds < 400:
+        parser.error("--seconds must be at least 400, or the cluster cannot recover between faults")
+    with scenario.directory("soak") as directory:
+        check(directory, args)
 
 
 if __name__ == "__main__":
