@@ -8,7 +8,19 @@ from contextlib import ExitStack, contextmanager
 
 import numpy as np
 import pytest
-from clusters import JOB, KEYS, Cluster, Counter, Follower, counts, export, listed, wait_until
+from clusters import (
+    JOB,
+    KEYS,
+    Cluster,
+    Counter,
+    Follower,
+    counts,
+    doomed,
+    export,
+    listed,
+    steps_in_groups,
+    wait_until,
+)
 from support import PROGRAMS
 from test_streams import SCHEMA, Folder, count
 
@@ -84,6 +96,56 @@ def test_reshard_waits_for_a_validation_and_keeps_its_best_model(tmp_path, locat
         assert children[0].wait(120) == 0
         assert cluster.describe()["shards"] == 5
         assert counts(job) == models[0] != models[-1]
+
+
+def test_early_stopping_returns_to_a_model_with_other_shards(tmp_path, location):
+    with Cluster(tmp_path) as cluster, ExitStack() as stack:
+        job = cluster.job(location, shards=2)
+        counter = Counter(job)
+        children = []
+
+        def evaluate():
+            epochs = counts(job)[0]
+            if epochs == 2:
+                started = cluster.coordinator.count("checkpoint started")
+                children.append(stack.enter_context(resharding(cluster, 5)))
+                wait_until(lambda: cluster.coordinator.count("checkpoint started") > started)
+            elif epochs == 3:
+                assert children[0].wait(120) == 0
+            return {"score": 1 / epochs}
+
+        validation = downpour.Validation(evaluate, monitor="score:max", patience=2)
+        for batch in job.loader({"key": list(KEYS)}, SCHEMA, 8, epochs=9, validation=validation):
+            counter.push(batch["key"])
+        assert children[0].returncode == 0
+        assert cluster.describe()["shards"] == 5
+        assert counts(job) == [1] * len(KEYS)
+
+
+def test_step_on_only_some_shards_is_never_repeated_silently(tmp_path, location):
+    with Cluster(tmp_path) as cluster:
+
+        def start():
+            job = cluster.job(location, shards=2)
+            return job, Counter(job), job.loader({"key": [1] * 1024}, SCHEMA, 8)
+
+        job, counter, loader = start()
+        with doomed(loader) as batches:
+            # Only the shard of the one key learns of this step.
+            next(steps_in_groups(counter, batches, 0, 1))
+            assert counts(job, [1]) == [8]
+            cluster.evict_workers()
+        cluster.leave()
+        refused = cluster.psctl("job", "reshard", JOB, 1, check=False)
+        assert "only some shards have applied" in refused.stderr
+        cluster.psctl("checkpoint", "create", JOB)
+        restored = cluster.psctl("checkpoint", "restore", location, JOB, "--shards=1", "--as=copy")
+        assert "batches twice" in restored.stderr
+
+        job, counter, loader = start()
+        list(steps_in_groups(counter, loader, 0, 1))
+        cluster.psctl("job", "reshard", JOB, 1)
+        assert counts(job, [1]) == [1024]
 
 
 @pytest.mark.full
