@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from downpour._base import _check
+from downpour._base import _check, _torch_private
 from downpour._base._environment import group_size
 from downpour._base._malloc import keep_freed_memory
 from downpour._training import _network
@@ -117,7 +117,7 @@ class Optimizer(torch.optim.Optimizer):
             group.send_rate(_check.number("lr", entry["lr"], 0), self._model, force)
 
     def parameters(self) -> Iterator[nn.Parameter]:
-        """Yields the parameters of all groups, for example for `clip_grad_norm_`."""
+        """Yields the parameters of all groups, for example to inspect their gradients."""
         for group in self.param_groups:
             yield from group["params"]
 
@@ -181,6 +181,59 @@ class Optimizer(torch.optim.Optimizer):
         super().zero_grad(set_to_none)
 
     @torch.compiler.disable
+    def clip_grad_norm_(self, max_norm: float, *, others: Iterable[Tensor] = ()) -> Tensor:
+        """Scales all gradients of the model in place, so that their L2 norm is at most `max_norm`.
+
+        This is `torch.nn.utils.clip_grad_norm_` for rows and dense weights together, including
+        those that `dense=None` leaves to another optimizer. In "sync" mode, it waits for the other
+        workers and uses the norm of their averaged gradient, as `DistributedDataParallel` would.
+        Each worker must then call it. With a `GradScaler`, call `unscale_` first.
+
+        Args:
+            max_norm: The largest norm that is left unchanged.
+            others: Parameters outside the model that count toward the norm and are scaled too.
+
+        Returns:
+            The norm before clipping, as a scalar. It is not finite if any worker's gradient is not.
+
+        Raises:
+            UsageError: Several processes have dense weights of their own, and the mode is not
+                "sync". They would scale those by different factors.
+            ClusterTimeoutError: A worker has not come within the job's `round_timeout`.
+
+        Examples:
+            >>> job = cluster.job("clipping")
+            >>> items = downpour.nn.Embedding("item", 4)
+            >>> optimizer = job.optimizer(items)
+            >>> items(torch.tensor([7])).sum().backward()
+            >>> optimizer.clip_grad_norm_(1.0)
+            tensor(2.)
+            >>> optimizer.step()
+        """
+        max_norm = _check.number("max_norm", max_norm, 0)
+        model = self._model
+        shared_ids = set(map(id, self.parameters()))
+        parameters = {id(param): param for param in (*model.module.parameters(), *others)}
+        unshared = [param for key, param in parameters.items() if key not in shared_ids]
+        own = [param.grad for param in unshared if param.grad is not None]
+        if own and group_size() > 1 and model.native.consistency() != "sync":
+            raise UsageError(
+                "clip_grad_norm_ would scale each process's dense weights by another factor, "
+                'because their rows differ; pass consistency="sync" to cluster.job()'
+            )
+        gradients = [*model.step.gradients(), *own]
+        averaged = model.step.averaged_norm()
+        norm = nn.utils.get_total_norm(gradients if averaged is None else own)
+        if averaged is not None:
+            norm = norm.float().hypot(torch.tensor(averaged, device=norm.device))
+        # Finite gradients must stay so, because a gradient scaler has already looked at them.
+        factor = (max_norm / (norm + 1e-6)).clamp(max=1.0).nan_to_num(0.0)
+        with torch.no_grad():
+            for gradient in gradients:
+                gradient.mul_(factor.to(gradient.device))
+        return norm
+
+    @torch.compiler.disable
     def step(
         self,
         closure: Callable[[], Any] | None = None,
@@ -205,7 +258,9 @@ class Optimizer(torch.optim.Optimizer):
             The result of `closure`.
 
         Raises:
-            NonFiniteError: The loss or a gradient is not finite. Nothing is pushed.
+            NonFiniteError: The loss or a gradient is not finite. Nothing is pushed, and in "sync"
+                mode the other workers skip their steps.
+            ClusterTimeoutError: A worker has not come within the job's `round_timeout`.
             ClusterError: This or an earlier push failed.
         """
         samples = _check.optional_integer("samples", samples)
@@ -235,7 +290,11 @@ class Optimizer(torch.optim.Optimizer):
             group.note_step()
         if not model.step.has_pushed:
             _network.withdraw_if_changed(model.native, model.fingerprint)
+        # A gradient scaler must lower its scale on every worker of a round that is skipped.
+        awaits_round = hasattr(self, "found_inf") and model.native.is_in_fixed_round()
         model.step.push(loss, samples)
+        if awaits_round and model.native.has_round_overflowed():
+            _torch_private.note_overflow()
         return result
 
     def __reduce__(self) -> NoReturn:

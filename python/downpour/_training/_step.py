@@ -300,6 +300,38 @@ class Step:
 
     # The events of an optimizer.
 
+    def gradients(self) -> list[Tensor]:
+        """Returns the gradients that a push would send."""
+        return [*self._row_gradients().values(), *self._dense_gradients().values()]
+
+    def _row_gradients(self) -> dict[TableRows, Tensor]:
+        return {
+            rows: gradient
+            for rows in self._tables.values()
+            if (gradient := rows.gradient) is not None and len(rows.keys)
+        }
+
+    def _dense_gradients(self) -> dict[int, Tensor]:
+        parameters = set(self._mirror.parameters)
+        return {
+            index: gradient
+            for index, variable in enumerate(self._mirror.variables)
+            if variable in parameters and (gradient := variable.tensor.grad) is not None
+        }
+
+    def averaged_norm(self) -> float | None:
+        """Returns the norm of the mean of `gradients` over a fixed round, if the step is in one."""
+        native = self.require_job()
+        if not native.is_in_fixed_round():
+            return None
+        transfer = Download()
+        gradients = transfer.add(self._row_gradients())
+        dense = transfer.add(self._dense_gradients())
+        transfer.receive()
+        tables = [(rows.table.name, rows.keys, values) for rows, values in gradients.items()]
+        with record_function("downpour::wait"):
+            return native.averaged_norm(tables, list(dense.items()))
+
     def push(self, loss: Tensor | float | None, samples: int | None) -> None:
         """Ends the step, and sends its gradients and the changes of its buffers."""
         native = self.require_job()
@@ -321,13 +353,7 @@ class Step:
         with record_function("downpour::download"):
             transfer = Download()
             losses = transfer.add({"loss": loss} if isinstance(loss, Tensor) else {})
-            gradients = transfer.add(
-                {
-                    rows: gradient
-                    for rows in self._tables.values()
-                    if (gradient := rows.gradient) is not None and len(rows.keys)
-                }
-            )
+            gradients = transfer.add(self._row_gradients())
             dense = self._mirror.read(transfer, with_parameters=compares_all)
             transfer.receive()
         self._check_unchanged(dense.values)
@@ -354,6 +380,7 @@ class Step:
         """Ends a step that a gradient scaler has skipped. Its batches need no other step."""
         self._passes.note_step()
         self.abandon()
+        self.require_job().report_overflow()
 
     def abandon(self) -> None:
         """Ends the step without a push."""

@@ -1,0 +1,245 @@
+"""`sync` gives the result of DistributedDataParallel: members, overflows and clipping."""
+
+import copy
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pandas as pd
+import pytest
+import torch
+from support import Net, batches, difference, loss_of, psctl, twin
+from torch import nn
+
+import downpour
+from downpour.optim import SGD
+
+LOOPS = ["own", "prefetch"]
+#: Gives a worker that does not wait enough time to show that. A correct run never depends on it.
+HEAD_START = 0.3
+
+
+@pytest.fixture
+def in_members(cluster, job):
+    """Returns a function that runs `work(job)` in two threads, which are the members of rounds."""
+    job.consistency = "sync"
+    name = job.name
+    job.close()
+
+    def run(work, **options):
+        def join(index):
+            with cluster.job(name, worker=index, workers=2, **options) as own:
+                return work(own)
+
+        with ThreadPoolExecutor(2) as pool:
+            return list(pool.map(join, range(2)))
+
+    return run
+
+
+def feed(job, loop, data):
+    return data if loop == "own" else job.prefetch(data, lambda batch: {"t": batch[0]})
+
+
+class Counter:
+    """Rows to which a round adds the mean of what its members add."""
+
+    def __init__(self, job, **options):
+        self.table = downpour.nn.Embedding("t", 1, init=downpour.init.Constant())
+        self.optimizer = job.optimizer(self.table, SGD(1.0), **options)
+
+    def add(self, keys, amount=1.0):
+        (-amount * self.table(keys).sum()).backward()
+        self.optimizer.step()
+
+
+def rows(cluster, job, count=1):
+    with cluster.open(job.name) as opened:
+        return opened.table("t").read(range(count)).flatten().tolist()
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_late_start_and_evaluation_make_the_others_wait(cluster, job, in_members, loop):
+    def work(own):
+        counter = Counter(own)
+        time.sleep(0 if own.is_chief else HEAD_START)
+        for _ in range(2):
+            for step, (keys,) in enumerate(feed(own, loop, [(torch.tensor([0]),)] * 3)):
+                counter.add(keys)
+                if own.is_chief and step == 1:
+                    counter.table.eval()
+                    time.sleep(HEAD_START)
+                    counter.table.train()
+            time.sleep(HEAD_START if own.is_chief else 0)
+
+    # The second run finds the seats of the first.
+    for run in (1, 2):
+        in_members(work)
+        assert rows(cluster, job) == [6 * run]
+
+
+def test_next_pass_waits_for_a_member_with_more_batches(cluster, job, in_members):
+    def work(own):
+        counter = Counter(own)
+        for first in (0, 3):
+            data = [(torch.tensor([first + step]),) for step in range(1 if own.is_chief else 3)]
+            for (keys,) in feed(own, "prefetch", data):
+                counter.add(keys, 2.0 if own.is_chief else 4.0)
+
+    in_members(work)
+    assert rows(cluster, job, 6) == [3, 4, 4, 3, 4, 4]
+
+
+def test_loader_waits_for_a_member_that_starts_late(cluster, job, in_members, tmp_path):
+    pd.DataFrame({"key": range(32)}).to_parquet(tmp_path / "data.parquet", row_group_size=4)
+    schema = {"dim": 1, "key": [{"column": "key", "table": "t", "raw": True}]}
+
+    def work(own):
+        counter = Counter(own)
+        time.sleep(0 if own.is_chief else HEAD_START)
+        trained = []
+        for batch in own.loader(tmp_path, schema, 1, progress=False):
+            counter.add(batch.ids())
+            trained += batch.ids().flatten().tolist()
+        return trained
+
+    chief, other = in_members(work)
+    assert sorted(chief + other) == list(range(32))
+    assert rows(cluster, job, 32)[chief[0]] == 0.5
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_members_that_accumulate_differently_share_each_round(cluster, job, in_members, loop):
+    def work(own):
+        counter = Counter(own)
+        group = own.worker + 1
+        for index, (keys,) in enumerate(feed(own, loop, [(torch.tensor([0]),)] * 3 * group)):
+            (-counter.table(keys).sum()).backward()
+            if (index + 1) % group == 0:
+                counter.optimizer.step()
+
+    in_members(work)
+    assert rows(cluster, job) == [3 * 1.5]
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_member_that_never_comes_is_named(cluster, job, has_joined):
+    job.consistency = "sync"
+    if has_joined:
+        Counter(job).table(torch.tensor([0]))
+    workers = None if has_joined else 2
+    with cluster.job(job.name, worker=1, workers=workers, round_timeout=0.2) as own:
+        counter = Counter(own)
+        with pytest.raises(downpour.ClusterTimeoutError, match=r"for worker-0\. .*round_timeout"):
+            counter.add(torch.tensor([0]))
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_pause_barrier_and_reshard_keep_the_members(cluster, job, in_members, loop, tmp_path):
+    is_training = threading.Event()
+    last = []
+
+    def operate():
+        try:
+            assert is_training.wait(60)
+            psctl(cluster, "job", "pause", job.name, "--yes")
+            psctl(cluster, "job", "resume", job.name, "--yes")
+            psctl(cluster, "checkpoint", "create", job.name, "--barrier", "--within", "30s")
+            psctl(cluster, "job", "reshard", job.name, "3")
+        finally:
+            last.append(max(fetched) + 2)
+
+    def data():
+        step = 0
+        while not last or step < last[0]:
+            fetched.append(step)
+            yield (torch.tensor([0, 1, 2, 3]),)
+            step += 1
+
+    def work(own):
+        counter = Counter(own)
+        for (keys,) in feed(own, loop, data()):
+            counter.add(keys, 2.0 if own.is_chief else 4.0)
+            is_training.set()
+            time.sleep(0.02 * own.worker)
+
+    fetched = [0]
+    with ThreadPoolExecutor(1) as pool:
+        operator = pool.submit(operate)
+        in_members(work, checkpoints=tmp_path)
+        operator.result()
+    assert rows(cluster, job, 4) == [3 * last[0]] * 4
+
+
+@pytest.mark.cpu
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("scales", [False, True], ids=["skipping", "GradScaler"])
+def test_clipping_and_overflow_follow_the_combined_batch(cluster, job, in_members, loop, scales):
+    initial = Net()
+    attached = threading.Barrier(2, timeout=60)
+    overflow = 2
+
+    def work(own):
+        model = copy.deepcopy(initial)
+        optimizer = own.optimizer(model, SGD(0.5), SGD(0.5), on_nonfinite="skip")
+        reference = twin(own, model)
+        attached.wait()
+        scaler = torch.amp.GradScaler("cpu", init_scale=8.0, enabled=scales)
+        norms = []
+        for step, batch in enumerate(feed(own, loop, list(batches(5, own.worker)))):
+            factor = torch.inf if (step, own.worker) == (overflow, 1) else 1.0
+            optimizer.zero_grad()
+            scaler.scale(loss_of(model, batch) * factor).backward()
+            scaler.unscale_(optimizer)
+            norms.append(optimizer.clip_grad_norm_(0.01))
+            scaler.step(optimizer)
+            scaler.update()
+        assert scaler.get_scale() == (4.0 if scales else 1.0)
+
+        plain = torch.optim.SGD(reference.parameters(), 0.5)
+        for step, pair in enumerate(zip(batches(5, 0), batches(5, 1), strict=True)):
+            if step == overflow:
+                assert norms[step] == torch.inf
+                continue
+            plain.zero_grad()
+            (sum(loss_of(reference, batch) for batch in pair) / 2).backward()
+            norm = nn.utils.clip_grad_norm_(reference.parameters(), 0.01)
+            torch.testing.assert_close(norms[step], norm)
+            assert norm > 0.01
+            plain.step()
+        assert difference(own, model, reference) < 1e-6
+
+    in_members(work)
+
+
+@pytest.mark.parametrize("mode", ["async", "sync", "hybrid"])
+@pytest.mark.parametrize("dense", [SGD(0.5), None], ids=["shared", "own"])
+def test_one_worker_clips_as_pytorch_does(job, mode, dense):
+    job.consistency = mode
+    model = Net()
+    optimizer = job.optimizer(model, SGD(0.5), dense)
+    reference = twin(job, model)
+    batch = next(batches(1))
+    other = nn.Parameter(torch.ones(2))
+    loss_of(reference, batch).backward()
+    other.grad = torch.ones(2)
+    expected = nn.utils.clip_grad_norm_([*reference.parameters(), other], 0.1)
+    clipped = other.grad
+    loss_of(model, batch).backward()
+    other.grad = torch.ones(2)
+    norm = optimizer.clip_grad_norm_(0.1, others=[other])
+    torch.testing.assert_close(norm, expected, check_device=False)
+    torch.testing.assert_close(other.grad, clipped)
+    gradients = [own.mlp[0].weight.grad for own in (model, reference)]
+    torch.testing.assert_close(*gradients, check_device=False)
+
+
+def test_clipping_of_one_members_gradient_gives_a_warning(cluster, job):
+    job.consistency = "sync"
+    with cluster.job(job.name, worker=1, workers=2, round_timeout=0.1) as own:
+        counter = Counter(own)
+        counter.table(torch.tensor([0])).sum().backward()
+        nn.utils.clip_grad_norm_(counter.optimizer.parameters(), 1.0)
+        warns = pytest.warns(RuntimeWarning, match=r"optimizer\.clip_grad_norm_")
+        with warns, pytest.raises(downpour.ClusterTimeoutError):
+            counter.optimizer.step()
