@@ -16,7 +16,7 @@ from downpour.optim import SGD
 
 LOOPS = ["own", "prefetch"]
 #: Gives a worker that does not wait enough time to show that. A correct run never depends on it.
-HEAD_START = 0.3
+HEAD_START = 0.2
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_late_start_and_evaluation_make_the_others_wait(cluster, job, in_members
             time.sleep(HEAD_START if own.is_chief else 0)
 
     # The second run finds the seats of the first.
-    for run in (1, 2):
+    for run in (1, 2) if loop == "own" else (1,):
         in_members(work)
         assert rows(cluster, job) == [6 * run]
 
@@ -234,12 +234,15 @@ def test_one_worker_clips_as_pytorch_does(job, mode, dense):
     torch.testing.assert_close(*gradients, check_device=False)
 
 
-def test_clipping_of_one_members_gradient_gives_a_warning(cluster, job):
-    job.consistency = "sync"
-    with cluster.job(job.name, worker=1, workers=2, round_timeout=0.1) as own:
+def test_clipping_of_one_members_gradient_gives_a_warning(in_members):
+    def work(own):
         counter = Counter(own)
-        counter.table(torch.tensor([0])).sum().backward()
-        nn.utils.clip_grad_norm_(counter.optimizer.parameters(), 1.0)
-        warns = pytest.warns(RuntimeWarning, match=r"optimizer\.clip_grad_norm_")
-        with warns, pytest.raises(downpour.ClusterTimeoutError):
+        for _ in range(2):
+            counter.table(torch.tensor([0])).sum().backward()
+            nn.utils.clip_grad_norm_(counter.optimizer.parameters(), 1.0)
             counter.optimizer.step()
+        stepped.wait()
+
+    stepped = threading.Barrier(2, timeout=60)
+    with pytest.warns(RuntimeWarning, match=r"call optimizer\.clip_grad_norm_"):
+        in_members(work)

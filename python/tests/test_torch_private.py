@@ -219,6 +219,19 @@ def test_optimizer_tells_its_scaler_of_an_overflow():
     assert scaler.get_scale() == 2.0
 
 
+def test_clipping_is_recognized_by_the_parameter_that_it_reads():
+    class Watched(nn.Parameter):
+        @property
+        def grad(self):
+            seen.append(_torch_private.is_called_by_clipping())
+
+    seen = []
+    weight = Watched(torch.ones(1))
+    assert weight.grad is None
+    nn.utils.clip_grad_norm_([weight], 1.0)
+    assert seen[:2] == [False, True]
+
+
 def test_assumption_joins_two_sizes():
     def forward(first, second):
         _torch_private.assume(first.shape[0] == second.shape[0])

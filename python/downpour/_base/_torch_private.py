@@ -140,6 +140,11 @@ def is_mask_check(function: object) -> bool:
     return any(frame.f_code is code for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
+def is_called_by_clipping() -> bool:
+    """Returns whether PyTorch's clipping has called this function's caller. It has no hook."""
+    return sys._getframe(2).f_globals is vars(nn.utils.clip_grad)
+
+
 def note_overflow() -> None:
     """Tells the gradient scaler that is calling an optimizer's `step` that it has overflowed.
 

@@ -18,6 +18,7 @@ from torch.profiler import record_function
 
 from downpour import _native
 from downpour._base._device import Download, Floats, Upload, download
+from downpour._base._environment import group_size
 from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Mirror, Variable
@@ -65,6 +66,7 @@ class Step:
         self._items = items
         self._state = State.DETACHED
         self.pushes = 0
+        self._has_checked_clipping = False
         #: Runs before a loop starts, which resets the optimizer state of a rule that has changed.
         self.before_training: Callable[[], None] = lambda: None
         self._last_loss: float | None = None
@@ -340,6 +342,7 @@ class Step:
             self._drop(native)
         else:
             self._send(native, loss, samples)
+            self._warn_of_local_clipping(native)
 
     def _drop(self, native: _native.Job) -> None:
         self._is_void = native.drop_step()
@@ -413,6 +416,22 @@ class Step:
         if new := (frozen - self._reported_frozen) | lasting:
             native.declare_frozen(dict.fromkeys(new, True))
             self._reported_frozen |= new
+
+    def _warn_of_local_clipping(self, native: _native.Job) -> None:
+        is_clipped = any(rows.was_clipped_locally for rows in self._tables.values())
+        # Workers that start late have joined by the end of the first round.
+        if self._has_checked_clipping or not is_clipped or self.pushes < 2:
+            return
+        self._has_checked_clipping = True
+        has_replicas = group_size() > 1 and not self._mirror.parameters
+        if has_replicas or (native.consistency() == "sync" and native.other_workers()):
+            warnings.warn(
+                "torch.nn.utils has clipped this worker's gradient before it was averaged, which "
+                "DistributedDataParallel would do afterward; for its result, call "
+                'optimizer.clip_grad_norm_(max_norm) in a job with consistency="sync"',
+                RuntimeWarning,
+                stacklevel=3,
+            )
 
     def _warn_of_missing_gradients(self) -> None:
         trainable = [rows for rows in self._tables.values() if rows.parameter.requires_grad]

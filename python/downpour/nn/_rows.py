@@ -93,6 +93,8 @@ class TableRows:
         self.keys: Keys = np.empty(0, np.int64)
         #: True if the table was looked up for training in this step.
         self.expects_gradient = False
+        #: True once PyTorch's functions for clipping have read the gradient.
+        self.was_clipped_locally = False
         self._empty: Tensor | None = None
         #: Whether `model.parameters()` includes the parameter.
         self._is_in_model = is_in_model
@@ -241,6 +243,7 @@ class _OpenParameter(_WatchedParameter):
             if gradient is not None and (table := _open_tables.get(id(self))) is not None:
                 rows = _gradient.Rows(table.keys, self.detach())
                 _gradient.mark(gradient, {table.table.name: rows})
+                table.was_clipped_locally |= _torch_private.is_called_by_clipping()
             return gradient
 
     @grad.setter
