@@ -108,6 +108,19 @@ def test_loader_waits_for_a_member_that_starts_late(cluster, job, in_members, tm
     assert rows(cluster, job, 32)[chief[0]] == 0.5
 
 
+def test_rounds_go_on_without_a_member_that_gets_no_task(cluster, job, in_members):
+    schema = {"dim": 1, "key": [{"column": "key", "table": "t", "raw": True}]}
+
+    def work(own):
+        counter = Counter(own)
+        # So little data makes only one task.
+        for batch in own.loader({"key": [0, 1, 2]}, schema, 1, progress=False):
+            counter.add(batch.ids())
+
+    in_members(work, round_timeout=30)
+    assert rows(cluster, job, 3) == [1, 1, 1]
+
+
 @pytest.mark.parametrize("loop", LOOPS)
 def test_members_that_accumulate_differently_share_each_round(cluster, job, in_members, loop):
     def work(own):

@@ -160,7 +160,7 @@ impl Reader {
         mut marks: KnownMarks,
         known: &mut KnownInputs,
     ) -> std::result::Result<(), ReaderExit> {
-        let mut next = shared.next();
+        let mut next = self.next_task(shared)?;
         while let Some(first @ NextTask { layout, .. }) = next {
             let (epoch, _) = first.origin();
             let schema = Schema::clone(&known.schema);
