@@ -278,8 +278,8 @@ impl Job {
         self.with_state(py, |_, state| state.has_round_overflowed())
     }
 
-    fn finish_pass(&self, py: Python<'_>) -> PyResult<()> {
-        self.with_state(py, |_, state| state.finish_pass())
+    fn rejoin_rounds(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_state(py, |_, state| state.rejoin_rounds())
     }
 
     fn leave_rounds(&self, py: Python<'_>) -> PyResult<()> {

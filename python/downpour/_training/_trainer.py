@@ -116,10 +116,13 @@ class TrainerSupport:
         model = self._worker.model
         if self.is_distributed and model is not None and model.step.is_live:
             # This lets the others finish steps that would wait for this worker.
-            self._session.native.finish_pass()
+            self._session.native.leave_rounds()
             model.step.refresh(keep_buffers=model.step.has_gradients)
             dist.barrier()
+            self._session.native.rejoin_rounds()
             model.step.refresh(keep_buffers=model.step.has_gradients)
+            # No worker may start the next round before all are expected in it.
+            dist.barrier()
 
     def barrier(self) -> None:
         """Waits for all processes, so that none trains while another still validates or saves."""

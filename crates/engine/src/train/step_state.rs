@@ -489,27 +489,31 @@ impl StepState {
         self.manual.take().map_or(Ok(()), |mut manual| manual.leave(Presence::Expected))
     }
 
-    /// Announces that a loop outside a loader has no batch left. See [`ManualLoop::finish`].
-    ///
-    /// # Errors
-    /// Fails as [`ManualLoop::finish`] does.
-    pub fn finish_pass(&mut self) -> Result<()> {
-        self.manual.as_mut().map_or(Ok(()), ManualLoop::finish)
-    }
-
     /// Lets the other workers continue without this one in any mode, unless a loader is running.
     ///
     /// # Errors
     /// Fails if the servers are unreachable.
     pub fn leave_rounds(&mut self) -> Result<()> {
-        match &mut self.manual {
-            Some(manual) => manual.leave(Presence::Away),
-            None if self.backlog.is_running() => Ok(()),
-            None => {
-                let mut clocks = Clock::new(self.job.session());
-                self.job.cluster().block_on_interruptible(clocks.leave_as(Presence::Away))
-            }
+        self.set_presence(Presence::Away)
+    }
+
+    /// Undoes [`StepState::leave_rounds`] for rounds without backup workers.
+    ///
+    /// # Errors
+    /// Fails if the servers are unreachable.
+    pub fn rejoin_rounds(&mut self) -> Result<()> {
+        self.set_presence(Presence::Expected)
+    }
+
+    fn set_presence(&mut self, presence: Presence) -> Result<()> {
+        if self.backlog.is_running() {
+            return Ok(());
         }
+        if let Some(manual) = &mut self.manual {
+            return manual.leave(presence);
+        }
+        let mut clocks = Clock::new(self.job.session());
+        self.job.cluster().block_on_interruptible(clocks.leave_as(presence))
     }
 
     /// Returns true if the current step is in a round that waits for all of its members.
