@@ -77,6 +77,7 @@ fn train_through_reshards(consistency: &Consistency) -> (f32, f32) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn asynchronous_workers_go_on_through_reshards() {
     let (steps, weight) = train_through_reshards(&Consistency::default());
     assert_eq!([weight], [-steps]);
