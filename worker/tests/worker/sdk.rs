@@ -206,6 +206,7 @@ fn loops_continue_clock_and_evaluation_sees_all_pushes() {
         let mut steps = train.options(&options).unwrap().start().unwrap();
         while let Some(step) = steps.next().unwrap() {
             assert_eq!(step.clock(), pushed);
+            assert_eq!(job.progress().unwrap(), 8 * pushed);
             // The weight increases by 1 in each step.
             step.backward(&-weight.sum(Kind::Float)).unwrap().push().unwrap();
             pushed += 1;
@@ -220,6 +221,7 @@ fn loops_continue_clock_and_evaluation_sees_all_pushes() {
         steps.finish().unwrap();
     }
     assert_eq!(pushed, 16);
+    assert_eq!(job.progress().unwrap(), 128);
     let log = std::fs::read_to_string(out.join("metrics.jsonl")).unwrap();
     assert_eq!(log.lines().count(), 16, "{log}");
     assert!(log.lines().last().unwrap().contains("\"total_samples\":128"), "{log}");
