@@ -139,6 +139,22 @@ def test_one_worker_has_the_buffers_of_plain_pytorch(cluster, job, tmp_path, sou
     assert values(model) == values(plain) == stored(cluster, job)
 
 
+@pytest.mark.parametrize("consistency", ["async", "sync"])
+def test_a_step_that_overflows_keeps_its_changes(job, tmp_path, consistency):
+    job.consistency = consistency
+    model = Observer()
+    optimizer = job.optimizer(model, buffers=RULES)
+    scaler = torch.amp.GradScaler("cpu")
+    clicks = write_clicks(tmp_path / "clicks.parquet", 16)
+    for step, _ in enumerate(job.loader(clicks, SCHEMA, 4)):
+        optimizer.zero_grad()
+        scaler.scale(model(10**step) * (torch.inf if step % 2 else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    job.attach(other := Observer())
+    assert model.total == other.total == 1111
+
+
 def test_changes_between_steps_add_up_and_a_reset_counts_once(cluster, job):
     with cluster.job(job.name, worker=1) as second:
         models = [Observer(), Observer()]

@@ -166,6 +166,7 @@ def test_gradient_surgery_on_shared_rows_follows_pytorch(job, tmp_path, has_load
             optimizer.zero_grad()
 
     assert_follows(job, loop)
+    assert job.progress == 48
 
 
 def test_dense_gradients_can_come_from_autograd_grad(job):

@@ -72,6 +72,8 @@ class Step:
         self._last_loss: float | None = None
         #: The samples of this step, by the `id` of the module that has counted them.
         self._samples: Counter[int] = Counter()
+        #: Those before the last `zero_grad`, whose forward pass another backward pass may reuse.
+        self._abandoned_samples: Counter[int] = Counter()
         #: The rows that came with the current batch, until they may have changed.
         self._batch_rows: BatchRows | None = None
         #: Whether changes of the buffers may come from a forward pass of the current step.
@@ -368,7 +370,7 @@ class Step:
         if self._items is not None:
             tables += self._items.updates()
         if samples is None:
-            samples = min(self._samples.values(), default=1)
+            samples = min((self._samples or self._abandoned_samples).values(), default=1)
         self._last_loss = float(losses["loss"][0]) if isinstance(loss, Tensor) else loss
         self._passes.note_step()
         # The step is over even if its push fails.
@@ -389,7 +391,9 @@ class Step:
         """Ends the step without a push."""
         self.require_job()
         self._mirror.store_deferred_assignments()
+        samples = self._samples.copy() or self._abandoned_samples
         self._end(State.PUSHED if self._is_behind else State.READY)
+        self._abandoned_samples = samples
         self.forget_rows()
 
     def _end(self, state: State) -> None:
@@ -398,6 +402,7 @@ class Step:
         self._batch_rows = None
         self._has_forward_begun = False
         self._samples.clear()
+        self._abandoned_samples = Counter()
         if self._items is not None:
             self._items.end_step()
         self._mirror.mark_buffers_as_shared()
