@@ -20,7 +20,10 @@ fn large_values_are_named_once_and_the_fix_works() {
 
     case.write("schema.toml", &(case.read("schema.toml") + "pool = 'sqrtn'\n"));
     let report = case.ok(&format!("{TRAIN} --fresh")).json();
-    assert!(report["logloss"].as_f64().unwrap() < 0.7 && report["warnings"].is_null(), "{report}");
+    assert!(report["logloss"].as_f64().unwrap() < 0.7, "{report}");
+    // The inputs of this case cannot predict its label, which is the only remaining problem.
+    let [warning] = &report["warnings"].as_array().unwrap()[..] else { panic!("{report}") };
+    assert_contains(warning.as_str().unwrap(), "the model has learned nothing useful");
 }
 
 #[test]
