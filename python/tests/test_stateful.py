@@ -374,7 +374,8 @@ class Lifecycle(RuleBasedStateMachine):
             assert list(self.job.loader({"key": keys}, SCHEMA, seed=next(self.numbers)))
         else:
             self.join(fresh=True, warm_start=self.own / JOB)
-            self.live = replace(self.live, life=next(self.numbers), item_id="key", progress=0)
+            # `catch_up` counts the first batch too, which the earlier job has trained.
+            self.live = replace(self.live, life=next(self.numbers), item_id="key", progress=-2)
         self.catch_up(stream, 2)
         assert self.lag_records() == 0
         self.export(negated=False)
