@@ -272,6 +272,20 @@ def test_scheduler_cannot_follow_and_be_stepped(job):
         model.train([2])
 
 
+@pytest.mark.parametrize("follows", [False, True])
+def test_model_without_tables_must_give_its_samples(job, follows):
+    model = torch.nn.Linear(2, 1)
+    schedule = {} if follows else {"lr_schedule": "cosine", "lr_steps": "64samples"}
+    optimizer = job.optimizer(model, dense=SGD(lr=1.0, **schedule))
+    if follows:
+        optimizer.follow_progress(lr_scheduler.CosineAnnealingLR(optimizer, 2), 32)
+    model(torch.ones(32, 2)).sum().backward()
+    with pytest.raises(downpour.UsageError, match=r"step\(samples="):
+        optimizer.step()
+    optimizer.step(samples=32)
+    assert job.progress == 32
+
+
 def test_mean_weight_survives_a_resume(cluster, tmp_path):
     def divided(weights):
         with cluster.job("resumed-weights", shards=2, checkpoints=tmp_path) as job:

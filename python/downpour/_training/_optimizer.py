@@ -1,6 +1,7 @@
 """The optimizer that pushes gradients to the servers."""
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, NoReturn
@@ -116,6 +117,18 @@ class Optimizer(torch.optim.Optimizer):
         for group, entry in zip(self._groups, self.param_groups, strict=True):
             group.send_rate(_check.number("lr", entry["lr"], 0), self._model, force)
 
+    def _require_known_samples(self) -> None:
+        """Fails if a schedule counts samples, but no embedding module or loader does."""
+        if self._model.embeddings or self._model.batch is not None:
+            return
+        rules = (part.rule for group in self._groups for part in group.parts)
+        lengths = (rule.options.get(name) for rule in rules for name in ("warm_up", "lr_steps"))
+        if self._scheduling.counts_samples or any("sample" in str(length) for length in lengths):
+            raise UsageError(
+                "the learning rate schedule counts samples, but the model has no embedding module "
+                "that could tell the size of a batch; call optimizer.step(samples=batch_size)"
+            )
+
     def parameters(self) -> Iterator[nn.Parameter]:
         """Yields the parameters of all groups, for example to inspect their gradients."""
         for group in self.param_groups:
@@ -210,7 +223,9 @@ class Optimizer(torch.optim.Optimizer):
             tensor(2.)
             >>> optimizer.step()
         """
-        max_norm = _check.number("max_norm", max_norm, 0)
+        # Programs pass infinity to get the norm without clipping.
+        if max_norm != math.inf:
+            max_norm = _check.number("max_norm", max_norm, 0)
         model = self._model
         shared_ids = set(map(id, self.parameters()))
         parameters = {id(param): param for param in (*model.module.parameters(), *others)}
@@ -253,6 +268,7 @@ class Optimizer(torch.optim.Optimizer):
             samples: What the step adds to `Job.progress`, unless its batches come from
                 `Job.loader`. Default: the first dimension of the IDs that the embedding modules
                 got in this step, summed over the calls of each, for the module with the fewest.
+                It is 1 for a model without such modules.
 
         Returns:
             The result of `closure`.
@@ -262,6 +278,7 @@ class Optimizer(torch.optim.Optimizer):
                 mode the other workers skip their steps.
             ClusterTimeoutError: A worker has not come within the job's `round_timeout`.
             ClusterError: This or an earlier push failed.
+            UsageError: A schedule counts samples, and such a model needs `samples` for that.
         """
         samples = _check.optional_integer("samples", samples)
         result = None
@@ -283,6 +300,8 @@ class Optimizer(torch.optim.Optimizer):
         if (scale := getattr(self, "grad_scale", None)) is not None:
             for scaled in (param.grad for param in self.parameters() if param.grad is not None):
                 scaled.div_(scale.to(scaled.device))
+        if samples is None:
+            self._require_known_samples()
         self._scheduling.before_step(self)
         self._send_rules()
         self._send_rates()

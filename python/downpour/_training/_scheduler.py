@@ -21,7 +21,7 @@ class _Follower:
 
     def __init__(self, scheduler: LRScheduler, samples_per_step: int, start: int) -> None:
         self._scheduler = scheduler
-        self._samples_per_step = samples_per_step
+        self.samples_per_step = samples_per_step
         self._start = start
         self._initial_state = copy.deepcopy(scheduler.state_dict())
         self._initial_options = [
@@ -45,7 +45,7 @@ class _Follower:
                 "the scheduler follows the job's progress, but the program has changed it too; "
                 "remove the calls of scheduler.step() and scheduler.load_state_dict()"
             )
-        steps = max(progress - self._start, 0) // self._samples_per_step
+        steps = max(progress - self._start, 0) // self.samples_per_step
         if steps < self._steps:
             self.rewind()
         while self._steps < steps:
@@ -64,6 +64,11 @@ class Scheduling:
         self._restored_steps: int | None = 0
         self._is_checking = True
         optimizer.register_load_state_dict_post_hook(self._note_loaded_state)
+
+    @property
+    def counts_samples(self) -> bool:
+        """Whether the scheduler would lag behind if each step counted as one sample."""
+        return self._follower is not None and self._follower.samples_per_step > 1
 
     def follow(
         self,
