@@ -121,6 +121,27 @@ def test_rounds_go_on_without_a_member_that_gets_no_task(cluster, job, in_member
     assert rows(cluster, job, 3) == [1, 1, 1]
 
 
+def test_reset_of_a_member_without_a_task_loses_no_counts(in_members):
+    schema = {"dim": 1, "key": [{"column": "key", "table": "t", "raw": True}]}
+
+    def work(own):
+        model = nn.Sequential(downpour.nn.Embedding("t", 1))
+        model.register_buffer("steps", torch.zeros(1))
+        optimizer = own.optimizer(model, buffers={"steps": "sum"})
+        for _ in range(2):
+            model.steps.zero_()
+            for batch in own.loader({"key": [0, 1, 2]}, schema, 1, progress=False):
+                model(batch.ids()).sum().backward()
+                model.steps += 1
+                optimizer.step()
+            ended.wait()
+        own.refresh()
+        return model.steps.item()
+
+    ended = threading.Barrier(2, timeout=60)
+    assert in_members(work, round_timeout=30) == [3, 3]
+
+
 @pytest.mark.parametrize("loop", LOOPS)
 def test_members_that_accumulate_differently_share_each_round(cluster, job, in_members, loop):
     def work(own):
@@ -245,6 +266,14 @@ def test_one_worker_clips_as_pytorch_does(job, mode, dense):
     torch.testing.assert_close(other.grad, clipped)
     gradients = [own.mlp[0].weight.grad for own in (model, reference)]
     torch.testing.assert_close(*gradients, check_device=False)
+
+
+def test_infinite_limit_gives_the_norm_without_clipping(job):
+    counter = Counter(job)
+    (-3 * counter.table(torch.tensor([0])).sum()).backward()
+    assert counter.optimizer.clip_grad_norm_(float("inf")) == 3
+    counter.optimizer.step()
+    assert job.table("t").read([0]).item() == 3
 
 
 def test_clipping_of_one_members_gradient_gives_a_warning(in_members):

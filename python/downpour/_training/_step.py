@@ -182,6 +182,9 @@ class Step:
         if trains:
             self._session.close_loop()
             self.before_training()
+            if not self.is_open:
+                # A reset that waited for the first batch would undo the others' steps until then.
+                self._mirror.store_assigned_buffers()
             self._last_loss = None
             self._reported_frozen.clear()
             self._forget_items()
