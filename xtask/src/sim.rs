@@ -55,6 +55,8 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("keep-slow-primary", 1),
     ("push-after-seal", 6),
     ("reshard-without-base", 6),
+    ("ignore-roster", 1),
+    ("apply-overflow", 1),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as
