@@ -288,3 +288,20 @@ def test_clipping_of_one_members_gradient_gives_a_warning(in_members):
     stepped = threading.Barrier(2, timeout=60)
     with pytest.warns(RuntimeWarning, match=r"call optimizer\.clip_grad_norm_"):
         in_members(work)
+
+
+def test_trainer_waits_for_a_member_with_more_steps(cluster, job, in_members, monkeypatch):
+    barrier = threading.Barrier(2, timeout=60)
+    monkeypatch.setattr(torch.distributed, "barrier", barrier.wait)
+    monkeypatch.setattr(type(job.trainer_support), "is_distributed", True)
+
+    def work(own):
+        counter = Counter(own)
+        for first in (0, 2):
+            for step in range(1 if own.is_chief else 2):
+                counter.add(torch.tensor([first + step]), 2.0 if own.is_chief else 4.0)
+            own.trainer_support.synchronize()
+            time.sleep(HEAD_START if own.is_chief else 0)
+
+    in_members(work)
+    assert rows(cluster, job, 4) == [3, 4, 3, 4]

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 # The type of the ATen operators that a dispatch mode receives has no public name.
 from torch._ops import OpOverload as Operator
+from torch.amp.grad_scaler import GradScaler
 
 # The types that get the fast path of clipping are listed only here.
 from torch.utils import _foreach_utils
@@ -151,7 +152,7 @@ def note_overflow() -> None:
     The scaler passes neither itself nor its own record of overflows, only a copy of their sum.
     """
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        if frame.f_code is torch.amp.GradScaler.step.__code__:
+        if frame.f_code is GradScaler.step.__code__:
             scaler = frame.f_locals["self"]
             state = scaler._per_optimizer_states[id(frame.f_locals["optimizer"])]
             state["found_inf_per_device"] = {torch.device("cpu"): torch.ones((), device="cpu")}
