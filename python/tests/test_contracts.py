@@ -130,6 +130,11 @@ def test_what_the_servers_cannot_do_is_refused(job):
     lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=9)
     with pytest.raises(downpour.UsageError, match=r"Adagrad does not .* cycle_momentum=False"):
         train(model, optimizer)
+    mixed = [{"params": model.parameters()}]
+    optimizer = job.optimizer(model, optim.Adam(betas=(0.9, 0.9)), optim.Adam(), groups=mixed)
+    lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=9)
+    with pytest.raises(downpour.UsageError, match="cycle_momentum=False"):
+        train(model, optimizer)
     optimizer = job.optimizer(model, dense=optim.RMSprop(momentum=0.5))
     train(model, optimizer, batches(1))
     optimizer.param_groups[1]["momentum"] = 0

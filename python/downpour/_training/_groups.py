@@ -237,6 +237,9 @@ def defaults_of(groups: Sequence[Group], sparse: Rule, dense: Rule) -> dict[str,
     keys = [key for key in settings[0] if all(key in other for other in settings)]
     preferred = {**settings[0], **_shared_settings([base])}
     defaults = {key: preferred[key] for key in keys}
+    # A cyclic scheduler reads the second beta of each group, on which its rules may differ.
+    if not all("betas" in group.entry for group in groups):
+        defaults.pop("betas", None)
     if "betas" not in defaults and any(own.keys() & {"betas", "momentum"} for own in settings):
         # A cyclic scheduler then sets it, and the optimizer names the rule that lacks it.
         defaults.setdefault("momentum", 0.0)
