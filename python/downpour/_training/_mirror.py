@@ -120,6 +120,13 @@ class Variable:
         # `Module.to` replaces the tensor too, by one with the same values.
         return self._snapshot.to(tensor).ne(tensor).any()
 
+    def difference(self, after: Floats) -> Floats | None:
+        """Returns the change of a statistic since the last write, if it has a finite one."""
+        before = self._expected()
+        if before is None or np.array_equal(before, after) or not np.isfinite(after).all():
+            return None
+        return after - before
+
     def observed(self, after: Floats) -> Floats | None:
         """Returns the observation with which the servers' average changes as this buffer did."""
         before = self._expected()
@@ -334,6 +341,8 @@ class Mirror:
         self.variables: list[Variable] = []
         #: The `Reading.assignments`, while they are still on the device.
         self._deferred: dict[Variable, Tensor] = {}
+        #: Whether the statistics have seen a step that has ended without a push.
+        self._has_unpushed_statistics = False
 
     def add_tensors(
         self,
@@ -440,10 +449,16 @@ class Mirror:
     def write(self, values: Sequence[Floats], upload: Upload, keep_buffers: bool = False) -> None:
         if self._store is None:
             self.forget_changes()
+        unpushed = {} if keep_buffers else self._unpushed_statistics()
         for variable, array in zip(self.variables, values, strict=True):
             if not (keep_buffers and variable.momentum):
                 variable.write(array, upload)
         upload.send()
+        for buffer, change in unpushed.items():
+            tensor = buffer.tensor
+            tensor += torch.from_numpy(change).view(tensor.shape).to(tensor)
+            if buffer.is_variance:
+                tensor.clamp_(min=0)
         # Views of one tensor share a counter, so it is read after all writes.
         for variable in self.variables:
             variable.mark_as_shared()
@@ -455,9 +470,22 @@ class Mirror:
         self.write(values, Upload())
 
     def forget_changes(self) -> None:
-        """Makes the next write undo the changes of merged buffers that the job has yet to get."""
+        """Makes the next write undo the changes of buffers that the job has yet to get."""
+        self._has_unpushed_statistics = False
         for buffer in self.merged_buffers:
             buffer.forget_changes()
+
+    def keep_statistics(self) -> None:
+        """Keeps the statistics of a step without a push until the next push, as PyTorch would."""
+        self._has_unpushed_statistics = True
+
+    def _unpushed_statistics(self) -> dict[Variable, Floats]:
+        """Returns by how much the kept statistics differ from the job's, if that is finite."""
+        if not self._has_unpushed_statistics:
+            return {}
+        current = download({buffer: buffer.tensor for buffer in self.buffers})
+        changes = {buffer: buffer.difference(values) for buffer, values in current.items()}
+        return {buffer: change for buffer, change in changes.items() if change is not None}
 
     @torch.no_grad()
     def load_exact_buffers(self, read: Callable[[list[str]], Sequence[Floats]]) -> None:
@@ -519,6 +547,7 @@ class Mirror:
                     "reset it between two steps, or give it the rule 'last'"
                 )
         self._store_finite(reading.assignments)
+        self._has_unpushed_statistics = False
         updates = []
         for index, variable in enumerate(self.variables):
             if isinstance(variable, MergedBuffer):
@@ -569,9 +598,11 @@ class Mirror:
         return {buffer: values.copy() for buffer, values in reset.items()}
 
     def store_changes(self) -> None:
-        """Gives the job the changes of the merged buffers, without waiting for a step."""
+        """Gives the job the changes of the buffers, without waiting for a step."""
         if self._store is None:
             return
+        if unpushed := self._unpushed_statistics():
+            self._store_finite(download({buffer: buffer.tensor for buffer in unpushed}))
         self._store_resets()
         changed = [buffer for buffer in self.merged_buffers if buffer.may_have_changes()]
         for buffer, change in download({buffer: buffer.change() for buffer in changed}).items():

@@ -388,12 +388,19 @@ class Step:
         """Ends a step that a gradient scaler has skipped. Its batches need no other step."""
         self._passes.note_step()
         self.abandon()
-        self.require_job().report_overflow()
+        native = self.require_job()
+        has_buffers = bool(self._mirror.buffers or self._mirror.merged_buffers)
+        is_behind = has_buffers and native.is_in_fixed_round()
+        native.report_overflow()
+        if is_behind:
+            # The round has merged the buffers of the other members.
+            self._load_dense(native.refresh(), Upload())
 
     def abandon(self) -> None:
         """Ends the step without a push."""
         self.require_job()
         self._mirror.store_deferred_assignments()
+        self._mirror.keep_statistics()
         samples = self._samples.copy() or self._abandoned_samples
         self._end(State.PUSHED if self._is_behind else State.READY)
         self._abandoned_samples = samples
