@@ -21,6 +21,7 @@ _numbers = itertools.count()
 #: The files that take long for the number of their tests.
 _SLOW_FILES = {
     "test_devices.py",
+    "test_differential.py",
     "test_examples.py",
     "test_export.py",
     "test_export_isolation.py",
