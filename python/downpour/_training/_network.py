@@ -7,6 +7,7 @@ import logging
 import re
 import sys
 import textwrap
+import threading
 from functools import cache, partial
 from itertools import chain
 from types import CodeType, FunctionType, ModuleType
@@ -21,6 +22,8 @@ _log = logging.getLogger("downpour")
 #: The attributes that do not affect a result in evaluation mode.
 _TRAINING_ONLY = re.compile("training|dropout|momentum|inplace")
 _LIBRARIES = {"downpour", "torch", *sys.stdlib_module_names}
+#: On Python 3.11, `ast.parse` can raise a `SystemError` if two threads call it at once.
+_parsing = threading.Lock()
 
 
 def fingerprint(model: nn.Module) -> str:
@@ -110,7 +113,8 @@ def _is_users(function: FunctionType) -> bool:
 def _source(function: FunctionType) -> str:
     """Returns a function's code without comments or formatting, and its constants of type float."""
     try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
+        with _parsing:
+            tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
     except (OSError, SyntaxError):
         return " ".join(function.__code__.co_names)
     for node in ast.walk(tree):
