@@ -124,8 +124,12 @@ def test_all_tables_are_pulled_in_one_round_trip(cluster):
     # With more shards, a round trip has one request on each connection to a server that is idle.
     with cluster.job("one-round-trip", shards=1) as job:
         model = EmbeddingBagCollection(CONFIGS)
-        job.optimizer(model)
+        optimizer = job.optimizer(model)
+        features = jagged(["x", "y", "z"], torch.arange(60), torch.full((30,), 2))
+        # The start of a loop also reads the job's progress.
+        model(features).values().sum().backward()
+        optimizer.step()
         before = pulls()
-        model(jagged(["x", "y", "z"], torch.arange(60), torch.full((30,), 2)))
+        model(features)
         assert pulls() - before == 1
     cluster.delete_job("one-round-trip")
