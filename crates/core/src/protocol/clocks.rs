@@ -58,7 +58,7 @@ pub enum RoundEffect {
     Measure,
     /// The optimizers skip the step, because the gradient of a member is not finite.
     Overflow,
-    /// The round ends at once and counts nobody, so that a checkpoint barrier finds none open.
+    /// The round ends at once without contributors, so that no round is open at a barrier.
     Cancel,
 }
 
@@ -812,7 +812,8 @@ mod tests {
                 let mut participants = table.participants().keys();
                 prop_assert!(table.participants().is_empty() || participants.any(|&one| table.may_start(one)));
                 let ClockTable { participants, left, min_clock, last, mode_changes, roster } = table.clone();
-                prop_assert_eq!(&ClockTable::restore(participants, left, min_clock, last, mode_changes, roster), &Ok(table.clone()));
+                prop_assert_eq!(&ClockTable::restore(participants, left, min_clock, last, mode_changes, roster),
+                    &Ok(table.clone()));
             }
         }
     }

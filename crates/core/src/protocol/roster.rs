@@ -2,7 +2,7 @@
 //! (docs/internals/protocol.md 7.18).
 //!
 //! A worker that knows its index and the number of workers takes a *seat*. Rounds without backup
-//! workers wait for the seats that nobody has taken yet, and for workers between two loops.
+//! workers wait for each worker that has not joined yet, and for workers between two loops.
 
 use std::collections::BTreeMap;
 

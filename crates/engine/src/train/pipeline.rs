@@ -325,7 +325,7 @@ impl TrainPipeline {
                 self.ready = None;
             }
             if plan.done {
-                // Tasks end for all workers at once, so nobody goes on without this one.
+                // Tasks end for all workers at once, so later rounds still wait for this worker.
                 let has_finished = has_made_a_pass && !has_tasks;
                 let presence = if has_finished { Presence::Finished } else { Presence::Expected };
                 if !self.dense_once {
@@ -385,7 +385,8 @@ impl TrainPipeline {
                 () = self.session.resumed(), if plan.blocked => {}
                 // React to a barrier request even while waiting for the next batch.
                 () = self.session.wait_for_barrier_request(), if guards_steps && busy.is_some() && !at_barrier => {}
-                taken = self.session.start_work(), if guards_steps && plan.may_start && busy.is_none() => busy = Some(taken?),
+                taken = self.session.start_work(),
+                    if guards_steps && plan.may_start && busy.is_none() => busy = Some(taken?),
                 () = closed(self.ready.as_ref()), if plan.more_batches => scheduler.on_end(),
                 Some(loaded) = pulls.next() => {
                     let (mut loaded, step): (LoadedBatch, OpenStep) = loaded?;
@@ -400,7 +401,9 @@ impl TrainPipeline {
                 command = self.commands.recv(), if plan.poll_commands => match command {
                     None => scheduler.on_commands_closed(),
                     Some(Command::Skip(clock)) => {
-                        if let Some(OpenStep { number, batch, since, round, slot, is_in_fixed_round, .. }) = scheduler.on_skip(clock) {
+                        if let Some(OpenStep { number, batch, since, round, slot, is_in_fixed_round, .. }) =
+                            scheduler.on_skip(clock)
+                        {
                             keys_in_flight.iter_mut().for_each(|keys| keys.skip(number));
                             // A pull that has begun may be waiting for this very slot.
                             spare_slot = slot.filter(|_| pulls.is_empty());
