@@ -267,5 +267,7 @@ def test_a_kill_in_each_phase_loses_nothing(tmp_path, location, victim):
                 assert cluster.describe()["shards"] == shards, phase
         finally:
             is_over.set()
-        assert counts(job) == [training.result()] * len(KEYS)
+        # The thread may still be in its last step, so it must end before the rows are read.
+        steps = training.result()
+        assert counts(job) == [steps] * len(KEYS)
         assert counts(job, untrained) == untrained
