@@ -7,8 +7,8 @@ use downpour_core::model::optimizer::OptimizerOptions;
 use downpour_core::model::spec::InvalidSpec;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_engine::{
-    Adagrad, Adam, AdamW, Average, Ftrl, Init, Merge, MergeRule, Momentum, OptimizerSpec, Result,
-    RmsProp, RowwiseAdagrad, Sgd, Storage, Table,
+    Adagrad, Adam, AdamW, Average, Ftrl, Init, Length, Merge, MergeRule, Momentum, OptimizerSpec,
+    Result, RmsProp, RowwiseAdagrad, Sgd, Storage, Table,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -134,9 +134,17 @@ pub(crate) fn consistency(mode: &str) -> Result<Consistency> {
     mode.parse().map_err(|error| usage(format!("consistency: {error}")))
 }
 
-/// Raises `ValueError` unless the value is a number of steps or a text such as "5epochs".
+/// Returns the unit of a length. Raises `ValueError` unless the value is a number of steps or a
+/// text such as "5epochs".
 #[pyfunction]
-pub(crate) fn check_length(_length: Json<downpour_engine::Length>) {}
+pub(crate) fn check_length(length: Json<Length>) -> &'static str {
+    let Json(length) = length;
+    match length {
+        Length::Steps(_) => "steps",
+        Length::Samples(_) => "samples",
+        Length::Epochs(_) => "epochs",
+    }
+}
 
 /// Raises `UsageError` if there is no such mode.
 #[pyfunction]

@@ -7,6 +7,7 @@ from typing import TypeGuard
 import torch
 from torch import Tensor
 
+from downpour import _native
 from downpour._base import _check
 from downpour._training._mirror import Variable
 from downpour._training._model import AttachedModel
@@ -84,6 +85,11 @@ def _snapshot(value: object) -> object:
     return value.tolist() if isinstance(value, Tensor) else value
 
 
+@cache
+def _is_in_samples(length: str) -> bool:
+    return _native.check_length(length) == "samples"
+
+
 def _parameter(member: Member) -> Tensor:
     return member.tensor if isinstance(member, Variable) else member.parameter
 
@@ -103,6 +109,12 @@ class Part:
         self.has_stepped = False
         self.has_velocity = False
         self.check(rule)
+
+    @property
+    def counts_samples(self) -> bool:
+        """Whether a length of the rule's schedule is in samples."""
+        lengths = (self.rule.options.get(name) for name in ("warm_up", "lr_steps"))
+        return any(_is_in_samples(length) for length in lengths if isinstance(length, str))
 
     def check(self, rule: Rule) -> None:
         """Fails unless the servers can go on with this rule as PyTorch would."""

@@ -121,9 +121,8 @@ class Optimizer(torch.optim.Optimizer):
         """Fails if a schedule counts samples, but no embedding module or loader does."""
         if self._model.embeddings or self._model.batch is not None:
             return
-        rules = (part.rule for group in self._groups for part in group.parts)
-        lengths = (rule.options.get(name) for rule in rules for name in ("warm_up", "lr_steps"))
-        if self._scheduling.counts_samples or any("sample" in str(length) for length in lengths):
+        parts = (part for group in self._groups for part in group.parts)
+        if self._scheduling.counts_samples or any(part.counts_samples for part in parts):
             raise UsageError(
                 "the learning rate schedule counts samples, but the model has no embedding module "
                 "that could tell the size of a batch; call optimizer.step(samples=batch_size)"
