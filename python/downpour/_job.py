@@ -751,6 +751,7 @@ class Job:
             raise UsageError("only the chief may wait for other workers; check job.is_chief first")
         limit = float("inf") if timeout is None else _check.number("timeout", timeout, 0)
         started = time.monotonic()
+        self._worker.require_model().step.store_resets()
         self._native.leave_rounds()
         self.refresh()
         while others := self._native.other_workers():

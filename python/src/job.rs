@@ -270,8 +270,20 @@ impl Job {
         })
     }
 
-    fn report_overflow(&self, py: Python<'_>) -> PyResult<()> {
-        self.with_state(py, |_, state| state.report_overflow())
+    /// See [`StepState::report_overflow`].
+    fn report_overflow(&self, py: Python<'_>, buffers: Vec<(usize, FloatsIn<'_>)>) -> PyResult<()> {
+        let buffers =
+            Vec::from_iter(buffers.iter().map(|(index, change)| (*index, to_vec(change))));
+        self.with_state(py, move |_, state| state.report_overflow(buffers))
+    }
+
+    /// See [`StepState::wait_for_members`].
+    fn wait_for_members(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_state(py, |_, state| state.wait_for_members())
+    }
+
+    fn has_fixed_rounds(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(self.0.get(py)?.job.connection().consistency().has_fixed_rounds())
     }
 
     fn has_round_overflowed(&self, py: Python<'_>) -> PyResult<bool> {
@@ -489,6 +501,11 @@ impl Job {
 
     fn set_lockstep(&self, py: Python<'_>, is_lockstep: bool) -> PyResult<()> {
         self.0.get(py)?.job.set_lockstep(is_lockstep);
+        Ok(())
+    }
+
+    fn warn(&self, py: Python<'_>, message: &str) -> PyResult<()> {
+        self.0.get(py)?.job.warn(message);
         Ok(())
     }
 

@@ -401,6 +401,11 @@ impl Job {
         self.warning_log().report(check)
     }
 
+    /// Logs a warning about the loss and adds it to [`Job::warnings`], unless that has it already.
+    pub fn warn(&self, message: &str) {
+        self.warning_log().warn(message, message);
+    }
+
     /// Returns the warnings about the data and the loss that this handle's loops have logged.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {

@@ -45,6 +45,11 @@ impl DenseVariable {
     pub(crate) fn is_statistic(&self) -> bool {
         self.optimizer.is_some_and(|optimizer| !optimizer.is_trainable())
     }
+
+    /// Returns true for a buffer with a merge rule.
+    pub(crate) fn is_merged(&self) -> bool {
+        self.optimizer.is_some_and(|optimizer| matches!(optimizer.rule, Rule::Merge(_)))
+    }
 }
 
 impl Variables {

@@ -92,6 +92,7 @@ impl From<RoundEffect> for v1::RoundEffect {
             RoundEffect::Update => Self::Update,
             RoundEffect::Measure => Self::Measure,
             RoundEffect::Overflow => Self::Overflow,
+            RoundEffect::Wait => Self::Wait,
             RoundEffect::Cancel => Self::Cancel,
         }
     }
@@ -106,6 +107,7 @@ pub fn round_effect(value: i32) -> Result<RoundEffect, Invalid> {
         Ok(v1::RoundEffect::Update) => Ok(RoundEffect::Update),
         Ok(v1::RoundEffect::Measure) => Ok(RoundEffect::Measure),
         Ok(v1::RoundEffect::Overflow) => Ok(RoundEffect::Overflow),
+        Ok(v1::RoundEffect::Wait) => Ok(RoundEffect::Wait),
         Ok(v1::RoundEffect::Cancel) => Ok(RoundEffect::Cancel),
         Err(_) => Err(Invalid::new("effect", "is unknown")),
     }

@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, Protocol
 
 import numpy as np
@@ -29,6 +29,10 @@ _COMPARED_ELEMENTS_MAX = 1 << 16
 
 class Store(Protocol):
     """Receives the changes of buffers that no step pushes."""
+
+    def has_fixed_rounds(self) -> bool: ...
+
+    def shares_rounds(self) -> bool: ...
 
     def write_dense(self, name: str, values: Floats) -> None: ...
 
@@ -288,11 +292,18 @@ class ExactBuffer(Variable):
             )
         return not torch.equal(values, self.shared.to(values.device))
 
+    def advice(self) -> str:
+        """Says how several workers can change the buffer."""
+        return f"give it a rule, as in job.optimizer(model, buffers={{{self.path!r}: 'last'}})"
+
+    @property
+    def is_batch_count(self) -> bool:
+        return self.attribute == "num_batches_tracked"
+
     @property
     def is_stored_every_step(self) -> bool:
         # BatchNorm's counter changes no score, so it is not worth a request per step.
-        is_small = self.shared.numel() <= _COMPARED_ELEMENTS_MAX
-        return is_small and self.attribute != "num_batches_tracked"
+        return self.shared.numel() <= _COMPARED_ELEMENTS_MAX and not self.is_batch_count
 
 
 class PackedBuffer(ExactBuffer):
@@ -303,6 +314,9 @@ class PackedBuffer(ExactBuffer):
 
     def assign(self, values: Tensor) -> None:
         self.tensor.copy_(_exact.unpack(values, self.tensor))
+
+    def advice(self) -> str:
+        return "make it dense and real, or register it with persistent=False"
 
 
 @dataclass(frozen=True)
@@ -343,6 +357,12 @@ class Mirror:
         self._deferred: dict[Variable, Tensor] = {}
         #: Whether the statistics have seen a step that has ended without a push.
         self._has_unpushed_statistics = False
+        #: The resets and assigned statistics that wait for the members of a round.
+        self._assignments: dict[Variable, Floats] = {}
+        #: Whether the latest forward pass has run without gradients, and so outside of a step.
+        self._has_run_outside_step = False
+        #: The statistics that such passes have changed. They keep their values until a round.
+        self._held_statistics: set[Variable] = set()
 
     def add_tensors(
         self,
@@ -451,7 +471,10 @@ class Mirror:
             self.forget_changes()
         unpushed = {} if keep_buffers else self._unpushed_statistics()
         for variable, array in zip(self.variables, values, strict=True):
-            if not (keep_buffers and variable.momentum):
+            array = self._assignments.get(variable, array)
+            if variable in self._held_statistics:
+                variable.written = array
+            elif not (keep_buffers and variable.momentum):
                 variable.write(array, upload)
         upload.send()
         for buffer, change in unpushed.items():
@@ -471,9 +494,15 @@ class Mirror:
 
     def forget_changes(self) -> None:
         """Makes the next write undo the changes of buffers that the job has yet to get."""
-        self._has_unpushed_statistics = False
+        self._assignments.clear()
+        self._forget_statistics()
         for buffer in self.merged_buffers:
             buffer.forget_changes()
+
+    def _forget_statistics(self) -> None:
+        self._has_unpushed_statistics = False
+        self._has_run_outside_step = False
+        self._held_statistics.clear()
 
     def keep_statistics(self) -> None:
         """Keeps the statistics of a step without a push until the next push, as PyTorch would."""
@@ -483,7 +512,8 @@ class Mirror:
         """Returns by how much the kept statistics differ from the job's, if that is finite."""
         if not self._has_unpushed_statistics:
             return {}
-        current = download({buffer: buffer.tensor for buffer in self.buffers})
+        kept = (buffer for buffer in self.buffers if buffer not in self._held_statistics)
+        current = download({buffer: buffer.tensor for buffer in kept})
         changes = {buffer: buffer.difference(values) for buffer, values in current.items()}
         return {buffer: change for buffer, change in changes.items() if change is not None}
 
@@ -527,10 +557,13 @@ class Mirror:
             if (gradient := variable.tensor.grad) is not None
         }
         compared = self.buffers + self.parameters if with_parameters else self.buffers
+        return replace(self._read_values(transfer, compared), gradients=transfer.add(gradients))
+
+    def _read_values(self, transfer: Download, compared: Sequence[Variable]) -> Reading:
         values = {variable: variable.tensor for variable in compared}
         changed = [buffer for buffer in self.merged_buffers if buffer.may_have_changes()]
         return Reading(
-            transfer.add(gradients),
+            {},
             transfer.add(values),
             transfer.add(self._deferred),
             transfer.add({buffer: buffer.change() for buffer in changed}),
@@ -547,7 +580,7 @@ class Mirror:
                     "reset it between two steps, or give it the rule 'last'"
                 )
         self._store_finite(reading.assignments)
-        self._has_unpushed_statistics = False
+        self._forget_statistics()
         updates = []
         for index, variable in enumerate(self.variables):
             if isinstance(variable, MergedBuffer):
@@ -563,15 +596,27 @@ class Mirror:
                 updates.append((index, values))
         return updates
 
+    def buffer_updates(self) -> list[tuple[int, Floats]]:
+        """Like `updates`, for a step whose gradients are dropped."""
+        transfer = Download()
+        reading = self._read_values(transfer, self.buffers)
+        transfer.receive()
+        updates = self.updates(reading)
+        # The program may compute its batch again, without loading the result of the round.
+        for buffer in self.buffers:
+            if np.isfinite(reading.values[buffer]).all():
+                buffer.written = reading.values[buffer].copy()
+        return updates
+
     def mark_buffers_as_shared(self) -> None:
         for buffer in self.buffers:
             buffer.mark_as_shared()
 
-    def before_forward(self) -> None:
+    def before_forward(self, is_step: bool) -> None:
         """Separates what the program has set from what a forward pass is about to change."""
         compared = []
         for buffer in self.buffers:
-            if buffer.tensor.is_cpu or buffer.is_touched():
+            if buffer.tensor.is_cpu or buffer.is_touched() or self._has_run_outside_step:
                 compared.append(buffer)
             else:
                 # Reading the comparison now would wait for the batch's upload.
@@ -579,6 +624,7 @@ class Mirror:
                 self._deferred[buffer] = values.where(buffer.is_assigned(), torch.nan)
         self._store_assigned(compared)
         self._store_resets()
+        self._has_run_outside_step = not is_step
 
     def store_assigned_buffers(self) -> dict[Variable, Floats]:
         """Stores the statistics that have changed and the buffers that were reset. Returns both."""
@@ -594,21 +640,52 @@ class Mirror:
         reset = download({buffer: buffer.encode() for buffer in changed if is_reset[buffer]})
         for buffer, values in reset.items():
             _take_changes(buffer, values)
-            self._store.write_dense(buffer.name, values)
+            self._assign(self._store, buffer, values)
         return {buffer: values.copy() for buffer, values in reset.items()}
 
+    def _assign(self, store: Store, buffer: Variable, values: Floats) -> None:
+        if store.has_fixed_rounds():
+            # A slower member may not have pulled the values that these replace.
+            self._assignments[buffer] = values.copy()
+        else:
+            self._assignments.pop(buffer, None)
+            store.write_dense(buffer.name, values)
+
+    @property
+    def has_assignments(self) -> bool:
+        """Whether `store_assignments` has anything to store."""
+        return bool(self._assignments)
+
+    def store_assignments(self) -> None:
+        """Stores the resets and assigned statistics that have waited for the members of a round."""
+        while self._store is not None and self._assignments:
+            buffer, values = self._assignments.popitem()
+            self._store.write_dense(buffer.name, values)
+
+    def _changes(self) -> dict[MergedBuffer, Floats]:
+        changed = [buffer for buffer in self.merged_buffers if buffer.may_have_changes()]
+        changes = download({buffer: buffer.change() for buffer in changed})
+        return {buffer: change for buffer, change in changes.items() if _has_changes(change)}
+
+    def changed_buffers(self) -> list[Variable]:
+        """Returns the buffers for which `store_changes` has something to store."""
+        if self._store is None:
+            return []
+        statistics = (*self._held_statistics, *self._unpushed_statistics())
+        return [*self._assignments, *statistics, *self._changes()]
+
     def store_changes(self) -> None:
-        """Gives the job the changes of the buffers, without waiting for a step."""
+        """Gives the job the changes of the buffers, without waiting for a step or a round."""
         if self._store is None:
             return
-        if unpushed := self._unpushed_statistics():
-            self._store_finite(download({buffer: buffer.tensor for buffer in unpushed}))
+        if statistics := (*self._held_statistics, *self._unpushed_statistics()):
+            self._store_finite(download({buffer: buffer.tensor for buffer in statistics}))
+            self._held_statistics.clear()
         self._store_resets()
-        changed = [buffer for buffer in self.merged_buffers if buffer.may_have_changes()]
-        for buffer, change in download({buffer: buffer.change() for buffer in changed}).items():
-            if _has_changes(change):
-                _take_changes(buffer, change)
-                self._store.merge_dense(buffer.name, change)
+        self.store_assignments()
+        for buffer, change in self._changes().items():
+            _take_changes(buffer, change)
+            self._store.merge_dense(buffer.name, change)
 
     def store_deferred_assignments(self) -> dict[Variable, Floats]:
         """Stores what `before_forward` has left on a device, and returns it."""
@@ -619,14 +696,24 @@ class Mirror:
             return {}
         is_assigned = download({buffer: buffer.is_assigned() for buffer in buffers})
         assigned = {buffer: buffer.tensor for buffer in buffers if is_assigned[buffer]}
-        return self._store_finite(download(assigned)) if assigned else {}
+        are_observed = self._has_run_outside_step
+        self._has_run_outside_step = False
+        if not assigned:
+            return {}
+        if not (are_observed and self._store.has_fixed_rounds()):
+            return self._store_finite(download(assigned))
+        # Each member has observed other data, so the next round takes the mean of their values.
+        self._held_statistics.update(assigned)
+        self.mark_buffers_as_shared()
+        return {}
 
     def _store_finite(self, assigned: Mapping[Variable, Floats]) -> dict[Variable, Floats]:
         stored = {}
         for buffer, values in assigned.items():
             self._deferred.pop(buffer, None)
             if self._store is not None and np.isfinite(values).all():
-                self._store.write_dense(buffer.name, values)
+                self._assign(self._store, buffer, values)
+                self._held_statistics.discard(buffer)
                 stored[buffer] = buffer.written = values.copy()
                 buffer.mark_as_shared()
         return stored
@@ -637,6 +724,11 @@ class Mirror:
             return
         for buffer in self.exact_buffers:
             if (buffer.is_stored_every_step or not only_cheap) and buffer.has_new_values():
+                if not buffer.is_batch_count and self._store.shares_rounds():
+                    raise UsageError(
+                        f"buffer {buffer.path} has changed, but a synchronous round cannot merge "
+                        f"it, so the last worker's would replace all others; {buffer.advice()}"
+                    )
                 self._store.write_dense(buffer.name, floats(buffer.encode()))
                 buffer.shared = buffer.values().clone()
 

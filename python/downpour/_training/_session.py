@@ -185,6 +185,14 @@ class Session:
         self.saves.note_update()
         self._trained.add((self.name, self.index))
 
+    def has_fixed_rounds(self) -> bool:
+        """Returns whether the job's mode has rounds that wait for all workers, as "sync" has."""
+        return self.native.has_fixed_rounds()
+
+    def shares_rounds(self) -> bool:
+        """Returns whether the job has such rounds and other workers. This may take a request."""
+        return self.has_fixed_rounds() and bool(self.native.other_workers())
+
     def write_dense(self, name: str, values: Floats) -> None:
         self.native.write_dense(name, values)
         self.saves.note_assignment()

@@ -132,7 +132,7 @@ class StateDicts:
 
     def _take(self, model: Model) -> Stamp:
         model.step.catch_up()
-        model.step.store_buffers()
+        model.step.prepare_save()
         stamp = self.current(model)
         if self._location is None or not self._session.saves.is_due_for(stamp, self._location):
             return stamp

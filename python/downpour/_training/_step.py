@@ -184,7 +184,7 @@ class Step:
             self.before_training()
             if not self.is_open:
                 # A reset that waited for the first batch would undo the others' steps until then.
-                self._mirror.store_assigned_buffers()
+                self.store_resets()
             self._last_loss = None
             self._reported_frozen.clear()
             self._forget_items()
@@ -262,7 +262,7 @@ class Step:
             self._passes.note_forward()
         if is_root or (records and not self._has_forward_begun):
             if not self.is_open:
-                self._mirror.before_forward()
+                self._mirror.before_forward(is_step=records)
             self._has_forward_begun = records
 
     def lookup(
@@ -369,6 +369,7 @@ class Step:
         self._report_newly_frozen(native)
         self._mirror.store_exact_buffers(only_cheap=(self.pushes + 1) % _COMPARE_ALL_STEPS != 0)
         updates = self._mirror.updates(dense)
+        self._assign_between_rounds()
         tables = [(rows.table.name, rows.keys, values) for rows, values in gradients.items()]
         if self._items is not None:
             tables += self._items.updates()
@@ -390,11 +391,13 @@ class Step:
         self.abandon()
         native = self.require_job()
         has_buffers = bool(self._mirror.buffers or self._mirror.merged_buffers)
-        is_behind = has_buffers and native.is_in_fixed_round()
-        native.report_overflow()
-        if is_behind:
-            # The round has merged the buffers of the other members.
-            self._load_dense(native.refresh(), Upload())
+        if not (has_buffers and native.is_in_fixed_round()):
+            native.report_overflow([])
+            return
+        updates = self._mirror.buffer_updates()
+        self._assign_between_rounds()
+        native.report_overflow(updates)
+        self._load_dense(native.refresh(), Upload())
 
     def abandon(self) -> None:
         """Ends the step without a push."""
@@ -474,17 +477,50 @@ class Step:
         self.drop_batch_rows()
         self.require_job().forget_rows()
 
-    def store_buffers(self) -> None:
-        """Gives the job the changes of buffers that no push will bring it."""
+    def store_resets(self) -> None:
+        """Gives the job the buffers that the program has set. It may wait for other workers."""
+        self._find_assignments()
+        self._assign_between_rounds()
+
+    def _find_assignments(self) -> None:
         if not self.is_open:
             self._mirror.store_assigned_buffers()
-        self._store_changes()
+
+    def _assign_between_rounds(self) -> None:
+        if self._mirror.has_assignments:
+            with record_function("downpour::wait"):
+                self.require_job().wait_for_members()
+            self._mirror.store_assignments()
+
+    def store_buffers(self) -> None:
+        """Gives the job the changes of buffers that no push will bring it, outside of any round."""
+        self._find_assignments()
+        if not self._is_in_progress:
+            self._mirror.store_changes()
         self._mirror.store_exact_buffers()
 
-    def _store_changes(self) -> None:
-        # The changes of a step must reach the job together with its gradients, or not at all.
-        if not (self.is_open and (self.has_gradients or self._batch_rows is not None)):
-            self._mirror.store_changes()
+    def prepare_save(self) -> None:
+        """Like `store_buffers`, but fails if other workers would see that in any order."""
+        if (buffer := self._buffer_for_next_round()) is not None:
+            raise UsageError(
+                f"buffer {buffer.path} has changed since the last step, and only a step can merge "
+                "that while other workers train in synchronous rounds; change it after the save, "
+                "or save after the next step or after job.wait_for_workers()"
+            )
+        self.store_buffers()
+
+    @property
+    def _is_in_progress(self) -> bool:
+        """Whether the changes of buffers must reach the job with a step's gradients, or never."""
+        return self.is_open and (self.has_gradients or self._batch_rows is not None)
+
+    def _buffer_for_next_round(self) -> Variable | None:
+        """Returns a buffer whose changes must wait for a round with other workers, if any has."""
+        if self._is_in_progress:
+            return None
+        self._find_assignments()
+        changed = self._mirror.changed_buffers()
+        return changed[0] if changed and self._session.shares_rounds() else None
 
     def catch_up(self) -> None:
         """Brings the dense weights up to date, unless a step depends on them."""
@@ -507,9 +543,10 @@ class Step:
             self._is_inexact = True
 
     def refresh(self, keep_buffers: bool = False) -> None:
-        """Gives the job all that this worker has changed, and loads the job's dense values."""
+        """Gives the job the changes that need no round, and loads the job's dense values."""
         self.require_job()
-        self._store_changes()
+        if not self._is_in_progress and self._buffer_for_next_round() is None:
+            self._mirror.store_changes()
         self._pull_dense(keep_buffers)
 
     def _pull_dense(self, keep_buffers: bool) -> None:
@@ -519,8 +556,7 @@ class Step:
             self._close_tables()
         parameters = {variable: variable.tensor for variable in mirror.parameters}
         self._check_unchanged(download(parameters))
-        if not self.is_open:
-            mirror.store_assigned_buffers()
+        self._find_assignments()
         values = native.refresh()
         self._load_dense(values, Upload(), keep_buffers)
         mirror.store_exact_buffers()

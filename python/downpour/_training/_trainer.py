@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from downpour._base import _check, _environment
 from downpour._training._loader import Loader
+from downpour._training._model import AttachedModel
 from downpour._training._worker import Worker
 from downpour.errors import UsageError
 from downpour.nn import _stamp
@@ -119,6 +120,8 @@ class TrainerSupport:
             self._session.native.leave_rounds()
             model.step.refresh(keep_buffers=model.step.has_gradients)
             dist.barrier()
+            if self._session.has_fixed_rounds():
+                _merge_buffers(model)
             self._session.native.rejoin_rounds()
             model.step.refresh(keep_buffers=model.step.has_gradients)
             # No worker may start the next round before all are expected in it.
@@ -181,6 +184,21 @@ class TrainerSupport:
         """Deletes what `saving_to` has put into `folder`. It does nothing except on the chief."""
         if self._session.index == 0:
             _Folder(folder).remove_earlier()
+
+
+def _merge_buffers(model: AttachedModel) -> None:
+    """Stores the changes that were waiting for a round, in an order that does not vary.
+
+    The chief comes last, because `DistributedDataParallel` keeps the buffers of rank 0.
+    """
+    if not (model.mirror.buffers or model.mirror.merged_buffers):
+        return
+    model.mirror.store_assignments()
+    dist.barrier()
+    for rank in reversed(range(dist.get_world_size())):
+        if rank == model.session.index:
+            model.step.store_buffers()
+        dist.barrier()
 
 
 class _Folder:

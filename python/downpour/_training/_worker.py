@@ -77,14 +77,13 @@ class Worker:
     def end_training(self) -> None:
         """Closes the training loop, and gives the job all that only the model has."""
         self.session.close_loop()
-        self._store_buffers()
-
-    def _store_buffers(self) -> None:
         if self.model is not None:
+            self.model.step.store_resets()
             self.model.step.store_buffers()
 
     def save(self, location: str) -> Checkpoint:
-        self._store_buffers()
+        if self.model is not None:
+            self.model.step.prepare_save()
         return self.session.save(self.state_dicts.current_if_known(self.model), location)
 
     def restore(self, checkpoint: Checkpoint, keeps_model: bool) -> None:

@@ -58,6 +58,9 @@ pub enum RoundEffect {
     Measure,
     /// The optimizers skip the step, because the gradient of a member is not finite.
     Overflow,
+    /// Nothing changes. Those that voted for it learn that all members have come to their vote, and
+    /// so have pulled the result of the last round. Other votes are not counted.
+    Wait,
     /// The round ends at once without contributors, so that no round is open at a barrier.
     Cancel,
 }
@@ -408,7 +411,7 @@ impl ClockTable {
         let effect = voters.clone().map(|(_, voter)| voter.effect).max().unwrap_or_default();
         let counted = voters.filter(|(_, voter)| match effect {
             RoundEffect::Update | RoundEffect::Overflow => true,
-            RoundEffect::Measure => voter.effect == effect,
+            RoundEffect::Measure | RoundEffect::Wait => voter.effect == effect,
             RoundEffect::Cancel => false,
         });
         let contributors = counted.map(|(session, _)| *session).collect();

@@ -193,9 +193,10 @@ impl ManualLoop {
         let batch = &Encoded::default();
         let source = GradientSource { clock: self.clock, progress: 0.0, samples, batch };
         span.int("downpour.step", self.clock).int("downpour.samples", samples);
+        let buffers = self.context.buffer_changes(&dense_gradients);
         let checked = self.context.check(source, loss, table_gradients, dense_gradients);
         if !matches!(checked, Ok(Some(_))) {
-            self.report_overflow()?;
+            self.report_overflow(buffers)?;
         }
         match checked? {
             Some(push) => {
@@ -256,12 +257,18 @@ impl ManualLoop {
     ///
     /// # Errors
     /// Fails as [`ManualLoop::averaged_norm`] does.
-    pub fn report_overflow(&mut self) -> Result<()> {
-        if self.is_in_fixed_round()? {
-            self.grant = None;
-            self.run(async |this| this.member().report_overflow().await)?;
+    pub fn report_overflow(&mut self, buffers: Vec<(VariableId, Vec<f32>)>) -> Result<()> {
+        let buffers = Push::for_buffers(buffers);
+        if !self.is_in_fixed_round()? {
+            return self.context.merge_buffers(&buffers);
         }
-        Ok(())
+        self.grant = None;
+        self.run(async |this| this.member().report_overflow(&buffers).await)
+    }
+
+    /// See [`StepState::wait_for_members`](super::StepState::wait_for_members).
+    pub(super) fn wait_for_members(&mut self) -> Result<()> {
+        self.run(async |this| this.member().wait_for_members().await)
     }
 
     fn member(&mut self) -> Member<'_> {

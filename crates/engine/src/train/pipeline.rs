@@ -137,8 +137,11 @@ pub(crate) enum Command {
     },
     /// Finds the norm of the mean gradient of a fixed round. The step stays open.
     Measure(Box<Push>, oneshot::Sender<Result<f64>>),
-    /// Makes all members of a fixed round skip their steps. This one stays open.
-    ReportOverflow(oneshot::Sender<Result<()>>),
+    /// Makes all members of a fixed round skip their steps. This one stays open, and its buffers
+    /// are merged.
+    ReportOverflow(Box<Push>, oneshot::Sender<Result<()>>),
+    /// Waits until every member of a fixed round has come to its vote. The step stays open.
+    WaitForMembers(oneshot::Sender<Result<()>>),
     /// Ends a step and pushes its gradients.
     Push(Arc<Push>, InFlightGuard),
     /// Ends the step with this clock without a push.
@@ -418,11 +421,16 @@ impl TrainPipeline {
                         let norm = Box::pin(member.measure(&gradients)).await;
                         _ = reply.send(with_session_error(&self.session, norm).await);
                     }
-                    Some(Command::ReportOverflow(reply)) => {
+                    Some(Command::ReportOverflow(buffers, reply)) => {
                         has_made_a_pass = true;
                         let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
-                        let reported = member.report_overflow().await;
+                        let reported = Box::pin(member.report_overflow(&buffers)).await;
                         _ = reply.send(with_session_error(&self.session, reported).await);
+                    }
+                    Some(Command::WaitForMembers(reply)) => {
+                        let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
+                        let waited = Box::pin(member.wait_for_members()).await;
+                        _ = reply.send(with_session_error(&self.session, waited).await);
                     }
                     Some(Command::Push(push, in_flight)) => {
                         has_made_a_pass = true;

@@ -63,7 +63,7 @@ impl Member<'_> {
             not_finite += if is_shared(id) { shared.add(values) } else { own.add(values) };
         }
         if not_finite > 0 {
-            return self.report_overflow().await.map(|()| f64::INFINITY);
+            return self.report_overflow(&Push::default()).await.map(|()| f64::INFINITY);
         }
         let send = |round: Option<StepRound>, _: bool| async move {
             let span = Span::default();
@@ -77,20 +77,44 @@ impl Member<'_> {
         let squares = match end.effect {
             RoundEffect::Measure => end.squared_norm,
             RoundEffect::Overflow => f64::INFINITY,
-            RoundEffect::Update | RoundEffect::Cancel => shared.squares(),
+            RoundEffect::Update | RoundEffect::Wait | RoundEffect::Cancel => shared.squares(),
         };
         Ok((squares + own.squares()).sqrt())
     }
 
-    /// Makes all members skip the current step, and waits for the round.
-    pub(super) async fn report_overflow(self) -> Result<()> {
-        let send = |_: Option<StepRound>, _: bool| async { Ok::<_, Error>(PushOutcome::default()) };
+    /// Makes all members skip the current step, and waits for the round, which merges `buffers`.
+    pub(super) async fn report_overflow(self, buffers: &Push) -> Result<()> {
+        let session = self.session;
+        let send = |round: Option<StepRound>, is_repeat: bool| async move {
+            if buffers.dense.is_empty() {
+                return Ok(PushOutcome::default());
+            }
+            let span = Span::default();
+            let round = (round.as_ref(), is_repeat);
+            let ticket = buffers.send(session, round, false, Arc::default(), &span).await?;
+            Ok::<_, Error>(ticket.await?.applied_to_known_keys()?)
+        };
         Box::pin(self.clocks.end_round(RoundEffect::Overflow, !self.has_tasks, send)).await?;
+        Ok(())
+    }
+
+    /// Waits until every member has come to its next vote.
+    pub(super) async fn wait_for_members(self) -> Result<()> {
+        let send = |_: Option<StepRound>, _: bool| async { Ok::<_, Error>(PushOutcome::default()) };
+        Box::pin(self.clocks.end_round(RoundEffect::Wait, !self.has_tasks, send)).await?;
         Ok(())
     }
 }
 
 impl Push {
+    /// Wraps the changes of buffers of a step that is skipped, except those that are not finite.
+    pub(super) fn for_buffers(changes: Vec<(VariableId, Vec<f32>)>) -> Self {
+        let finite =
+            changes.into_iter().filter(|(_, change)| change.iter().all(|value| value.is_finite()));
+        let dense = finite.map(|(id, change)| (id, change.into()));
+        Self { dense: dense.collect(), ..Self::default() }
+    }
+
     /// Wraps gradients that are only measured.
     pub(super) fn for_measuring(
         tables: Vec<TableGradient>,

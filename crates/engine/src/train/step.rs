@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use downpour_client::{DenseCache, PullOptions, Session};
+use downpour_client::{DenseCache, DenseTensor, PullOptions, PushBatch, Session};
 use downpour_core::id::VariableId;
 use downpour_core::model::item_set;
 use downpour_core::model::optimizer::ScheduleTime;
@@ -26,7 +26,7 @@ use super::replay::PushReplayer;
 use super::{OnNonFinite, STOP_GRACE};
 use crate::asynchrony::Asynchrony;
 use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, TableGradient};
-use crate::connection::{Connection, InFlight};
+use crate::connection::{Connection, InFlight, with_session_error};
 use crate::job::Job;
 use crate::spec::{Layout, TableHandle};
 use crate::tasks::KnownProgress;
@@ -270,6 +270,38 @@ impl Context {
         }
     }
 
+    /// Copies the changes of the buffers with a merge rule, which outlast a rejected step. Running
+    /// statistics do not, because the batch that is at fault could distort them for a long time.
+    pub(super) fn buffer_changes(
+        &self,
+        dense_gradients: &[(VariableId, Vec<f32>)],
+    ) -> Vec<(VariableId, Vec<f32>)> {
+        let merged = Vec::from_iter(self.dense.iter().filter(|variable| variable.is_merged()));
+        let is_merged = |id: VariableId| merged.iter().any(|variable| variable.id == id);
+        dense_gradients.iter().filter(|(id, _)| is_merged(*id)).cloned().collect()
+    }
+
+    /// Merges the changes of buffers of a step that is skipped outside of a fixed round.
+    pub(super) fn merge_buffers(&self, buffers: &Push) -> Result<()> {
+        if buffers.dense.is_empty() {
+            return Ok(());
+        }
+        self.connection.wait_for_pushes()?;
+        let dense = buffers
+            .dense
+            .iter()
+            .map(|(variable, change)| DenseTensor { variable: *variable, floats: change.into() });
+        let batch = PushBatch { dense: dense.collect(), ..PushBatch::default() };
+        let push = async {
+            self.session.push(&batch).await?.await?.applied()?;
+            Ok::<(), Error>(())
+        };
+        let merged = async { with_session_error(&self.session, push.await).await };
+        let merged = self.connection.cluster().block_on_interruptible(merged);
+        self.asynchrony.lock().note_assignment();
+        merged
+    }
+
     fn has_momentum(&self) -> bool {
         let state = self.session.state();
         let mut optimizers = state.view.variables.iter().map(|variable| &variable.spec.optimizer);
@@ -457,7 +489,7 @@ impl Step {
     pub fn check_loss(&self, loss: f64) -> Result<bool> {
         let checked = self.guard.context.check_loss(self.source(), loss);
         if !loss.is_finite() {
-            self.report_overflow()?;
+            self.report_overflow(Vec::new())?;
         }
         self.guard.span.check(checked)
     }
@@ -493,10 +525,22 @@ impl Step {
     /// waits for them. Call it before dropping a step whose gradient is not finite.
     /// [`Step::check_loss`] and [`Step::push`] do so themselves.
     ///
+    /// `buffers` has what the step would have pushed for its buffers. The finite ones are merged
+    /// in any mode, as PyTorch keeps the buffers of a step that it skips.
+    ///
     /// # Errors
     /// Fails as [`Step::averaged_norm`] does.
-    pub fn report_overflow(&self) -> Result<()> {
-        if self.is_in_fixed_round { self.ask(Command::ReportOverflow) } else { Ok(()) }
+    pub fn report_overflow(&self, buffers: Vec<(VariableId, Vec<f32>)>) -> Result<()> {
+        let buffers = Push::for_buffers(buffers);
+        if !self.is_in_fixed_round {
+            return self.guard.context.merge_buffers(&buffers);
+        }
+        self.ask(|reply| Command::ReportOverflow(Box::new(buffers), reply))
+    }
+
+    /// See [`StepState::wait_for_members`](super::StepState::wait_for_members).
+    pub(super) fn wait_for_members(&self) -> Result<()> {
+        if self.is_in_fixed_round { self.ask(Command::WaitForMembers) } else { Ok(()) }
     }
 
     /// Sends a command that waits for other workers, and returns its result.
@@ -548,9 +592,10 @@ impl Step {
         if !context.trains {
             return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
         }
+        let buffers = context.buffer_changes(&dense_gradients);
         let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients);
         if !matches!(push, Ok(Some(_))) {
-            self.report_overflow()?;
+            self.report_overflow(buffers)?;
         }
         match self.guard.span.check(push)? {
             Some(push) => {

@@ -15,6 +15,7 @@ use downpour_core::protocol::roster::Presence;
 use super::backlog::{Backlog, Fingerprints, Undeclared};
 use super::covered::{Covered, repeated_batches};
 use super::metrics_log::MetricsLogger;
+use super::rounds::Member;
 use super::{Event, ManualLoop, OnNonFinite, Sharing, Step, Steps};
 use crate::batch::{BatchPlace, PADDING_KEY, RowCache, Selection, TableGradient};
 use crate::job::Job;
@@ -557,15 +558,44 @@ impl StepState {
         self.manual()?.averaged_norm(tables, dense)
     }
 
-    /// See [`Step::report_overflow`].
+    /// Waits until every member of a job with fixed rounds has come to the end of its next step, or
+    /// to this call. All of them have then pulled the result of the last round, and the next round
+    /// waits for this worker, so that an assignment lies exactly between the two.
+    ///
+    /// # Errors
+    /// Fails as [`Step::averaged_norm`] does.
+    pub fn wait_for_members(&mut self) -> Result<()> {
+        if let Some(step) = &self.step {
+            return step.wait_for_members();
+        }
+        if self.backlog.is_running() || !self.job.connection().consistency().has_fixed_rounds() {
+            return Ok(());
+        }
+        if let Some(manual) = &mut self.manual {
+            return manual.wait_for_members();
+        }
+        let session = self.job.session();
+        let mut clocks = Clock::new(session);
+        self.job.cluster().block_on_interruptible(async {
+            let member = Member { clocks: &mut clocks, session, has_tasks: false };
+            member.wait_for_members().await?;
+            clocks.leave_as(Presence::Expected).await?;
+            Ok::<(), Error>(())
+        })
+    }
+
+    /// See [`Step::report_overflow`]. `buffers` has the form of `dense` in [`StepState::push`], and
+    /// must be empty unless the step [is in a fixed round](StepState::is_in_fixed_round).
     ///
     /// # Errors
     /// Fails as that does.
-    pub fn report_overflow(&mut self) -> Result<()> {
+    pub fn report_overflow(&mut self, buffers: Vec<(usize, Vec<f32>)>) -> Result<()> {
+        let buffers =
+            Vec::from_iter(buffers.into_iter().map(|(at, change)| (self.dense[at], change)));
         if let Some(step) = &self.step {
-            return step.report_overflow();
+            return step.report_overflow(buffers);
         }
-        if self.is_in_fixed_round()? { self.manual()?.report_overflow() } else { Ok(()) }
+        if self.is_in_fixed_round()? { self.manual()?.report_overflow(buffers) } else { Ok(()) }
     }
 
     /// Waits for the round of the last push. Returns true if another member's overflow has made

@@ -105,7 +105,9 @@ impl ShardState {
         }
         round.squared_norm_bits = match round.effect {
             RoundEffect::Measure => self.squared_norm(&round).to_bits(),
-            RoundEffect::Cancel => self.clock_table.last_round().squared_norm_bits,
+            RoundEffect::Wait | RoundEffect::Cancel => {
+                self.clock_table.last_round().squared_norm_bits
+            }
             RoundEffect::Update | RoundEffect::Overflow => 0,
         };
         let is_updated = |state: &&VariableState| match round.effect {
@@ -114,7 +116,7 @@ impl ShardState {
             RoundEffect::Overflow => {
                 !state.variable.spec.optimizer.is_trainable() || planted(Bug::ApplyOverflow)
             }
-            RoundEffect::Measure | RoundEffect::Cancel => false,
+            RoundEffect::Measure | RoundEffect::Wait | RoundEffect::Cancel => false,
         };
         let variables = self.contributions.variables(&round);
         let step = |id: VariableId| {

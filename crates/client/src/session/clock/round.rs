@@ -50,7 +50,7 @@ impl Clock {
     /// Contributes to the current [fixed round](super::StepInfo::is_in_fixed_round), and waits
     /// until a round has counted the contribution.
     ///
-    /// `push` sends the gradients to the given round, unless the `vote` is an overflow. It is
+    /// `push` sends the gradients to the given round, unless the `vote` is to wait. It is
     /// called again after a round that did not count them, which has not changed the model. Its
     /// second argument is then true, and it must leave out the variables that are not in the round.
     ///
@@ -84,7 +84,7 @@ impl Clock {
             let round = step.round(&session.state().view);
             let number = round.as_ref().map(|round| round.number);
             let outcome = match vote {
-                RoundEffect::Overflow => None,
+                RoundEffect::Wait => None,
                 _ => Some(push(round, is_repeat).await?),
             };
             self.finish_step(number, outcome.as_ref().is_some_and(PushOutcome::late));

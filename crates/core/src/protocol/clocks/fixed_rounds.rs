@@ -114,12 +114,15 @@ fn round_ends_without_a_member_that_has_lost_its_session() {
 
 #[test]
 fn votes_decide_the_effect_of_a_round() {
-    use RoundEffect::{Cancel, Measure, Overflow, Update};
+    use RoundEffect::{Cancel, Measure, Overflow, Update, Wait};
     let cases = [
         (Measure, Measure, Measure, 2),
         (Update, Measure, Measure, 1),
         (Update, Overflow, Overflow, 2),
         (Overflow, Measure, Overflow, 2),
+        (Wait, Wait, Wait, 2),
+        (Overflow, Wait, Wait, 1),
+        (Measure, Wait, Wait, 1),
         (Update, Cancel, Cancel, 0),
     ];
     for (first, second, effect, contributors) in cases {
