@@ -19,6 +19,9 @@ const FACTOR_WITH_LARGE_VALUES: f64 = 2.0;
 const VARIANCE_FACTOR: f64 = 25.0;
 /// Number of recent steps that are averaged, and the interval between checks.
 const WINDOW: usize = 100;
+/// The end of a loop covers more steps if it needs them for this many rows. On fewer, a model with
+/// weak inputs often does worse than a constant by chance.
+const END_ROWS: f64 = 10_000.0;
 /// Without large values, fewer steps or evaluated rows than this can be high by chance.
 const STEPS_MIN: u64 = 20;
 const ROWS_MIN: u64 = 100;
@@ -125,6 +128,8 @@ pub(crate) struct LossCheck {
     total: Sums,
     /// The latest steps, each with the moments of its labels.
     recent: VecDeque<(Sums, Vec<Moments>)>,
+    /// The rows of those steps.
+    recent_rows: f64,
 }
 
 impl LossCheck {
@@ -181,10 +186,17 @@ impl LossCheck {
             gradient_norm: gradient_norm * rows,
         };
         (self.steps, self.total) = (self.steps + 1, self.total.plus(&step));
-        if self.recent.len() == WINDOW {
-            self.recent.pop_front();
-        }
         self.recent.push_back((step, moments));
+        self.recent_rows += rows;
+        while self.recent.len() > WINDOW {
+            let oldest_rows = self.recent[0].0.rows;
+            // A loop on the caller's own data has steps without rows.
+            if oldest_rows > 0.0 && self.recent_rows - oldest_rows < END_ROWS {
+                break;
+            }
+            self.recent.pop_front();
+            self.recent_rows -= oldest_rows;
+        }
     }
 
     /// Returns the latest steps, without the first half of a short loop.
@@ -192,8 +204,8 @@ impl LossCheck {
         self.recent.iter().rev().take(self.steps.div_ceil(2) as usize)
     }
 
-    fn last_sums(&self) -> Sums {
-        self.last_steps().map(|(sums, _)| sums).fold(Sums::default(), Sums::plus)
+    fn last_sums(&self, steps_max: usize) -> Sums {
+        self.last_steps().take(steps_max).map(|(sums, _)| sums).fold(Sums::default(), Sums::plus)
     }
 
     /// Returns true once per [`WINDOW`] steps, except for the first, in which a model may recover.
@@ -208,7 +220,7 @@ impl LossCheck {
     /// Returns a warning if the training loss is far too high, both recently and over the whole
     /// loop. In sorted data, it is high for a while after each change of the label.
     pub(crate) fn training(&self, large: Option<&LargeValues>, has_ended: bool) -> Option<String> {
-        let recent = self.last_sums();
+        let recent = self.last_sums(WINDOW);
         let has_cause = large.is_some_and(|values| values.magnitude >= CUSTOM_MAGNITUDE_MIN);
         if recent.rows == 0.0
             || (self.is_custom && !has_cause)
@@ -239,7 +251,7 @@ impl LossCheck {
 
     /// Returns a warning if the best constant would have done as well on the last steps of a loop.
     pub(crate) fn unlearned(&self, large: Option<&LargeValues>) -> Option<String> {
-        let recent = self.last_sums();
+        let recent = self.last_sums(usize::MAX);
         if self.is_custom || self.steps < STEPS_MIN || recent.rows < ROWS_MIN as f64 {
             return None;
         }
@@ -327,6 +339,10 @@ mod tests {
 
     /// Returns a schema with these label options, and a batch of 100 rows that repeat `labels`.
     fn batch(options: &str, labels: &[f32]) -> (Schema, Encoded) {
+        batch_of(100, options, labels)
+    }
+
+    fn batch_of(batch_size: usize, options: &str, labels: &[f32]) -> (Schema, Encoded) {
         let file = tempfile::Builder::new().suffix(".csv").tempfile().unwrap();
         let rows = Vec::from_iter(labels.iter().cycle().take(100).map(|y| format!("{y}\n")));
         std::fs::write(&file, format!("y\n{}", rows.concat())).unwrap();
@@ -334,7 +350,6 @@ mod tests {
         let data = downpour_data::open(&[file.path().to_str().unwrap()], &schema).unwrap();
         let splits = data.splits().unwrap();
         let encoder = Encoder::new(schema.clone());
-        let batch_size = 100;
         let batch = Batches::new(std::sync::Arc::new(data), encoder, splits, batch_size).next();
         (schema, batch.unwrap().unwrap())
     }
@@ -394,6 +409,13 @@ mod tests {
             check.is_custom = true;
             assert_eq!(check.unlearned(None), None);
         }
+    }
+
+    #[test]
+    fn end_of_a_loop_has_more_steps_if_its_batches_are_small() {
+        let data = batch_of(4, "", &[0.0, 1.0]);
+        assert_eq!(trained(&data, &[(5000, 0.68), (100, 0.72)]).unlearned(None), None);
+        assert!(trained(&data, &[(5000, 0.2), (2500, 0.7)]).unlearned(None).is_some());
     }
 
     #[test]
