@@ -37,6 +37,19 @@ def kept(model):
     return safetensors.torch.load(safetensors.torch.save(model.state_dict()))
 
 
+def test_a_bare_embedding_loads_its_state_dict(saved):
+    table = downpour.nn.Embedding("t", 1, init=downpour.init.Constant())
+    optimizer = saved.optimizer(table, downpour.optim.SGD(1.0))
+    states = []
+    for _ in range(2):
+        table(torch.tensor([7])).sum().backward()
+        optimizer.step()
+        states.append(kept(table))
+    for index in (1, 0):
+        table.load_state_dict(states[index])
+        assert saved.table("t").read([7]).item() == -1 - index
+
+
 def test_the_current_state_loads_without_a_checkpoint(cluster, job):
     model, optimizer = trained(job)
     expected = scores(model)

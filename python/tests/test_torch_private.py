@@ -171,6 +171,15 @@ def test_hooks_are_removed_from_a_copy():
     assert calls == ["kept"]
 
 
+def test_hooks_before_a_load_can_be_run():
+    calls = []
+    module = nn.Identity()
+    module.register_load_state_dict_pre_hook(lambda *arguments: calls.append(arguments))
+    module.load_state_dict({})
+    _torch_private.run_load_hooks(module, *calls[0][1:])
+    assert calls == [calls[0]] * 2
+
+
 def test_module_calls_its_private_methods():
     class Watched(nn.Module):
         def _apply(self, *args, **kwargs):

@@ -141,6 +141,12 @@ def is_mask_check(function: object) -> bool:
     return any(frame.f_code is code for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
+def run_load_hooks(module: nn.Module, *arguments: object) -> None:
+    """Runs a module's `load_state_dict` pre-hooks, which only its `_load_from_state_dict` calls."""
+    for hook in module._load_state_dict_pre_hooks.values():
+        hook(*arguments)
+
+
 def is_called_by_clipping() -> bool:
     """Returns whether PyTorch's clipping has called this function's caller. It has no hook."""
     return sys._getframe(2).f_globals is vars(nn.utils.clip_grad)

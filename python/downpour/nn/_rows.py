@@ -416,6 +416,8 @@ class EmbeddingModule(nn.Module):
         unexpected_keys: list[str],
         error_msgs: list[str],
     ) -> None:
+        problems = (missing_keys, unexpected_keys, error_msgs)
+        _torch_private.run_load_hooks(self, state_dict, prefix, local_metadata, strict, *problems)
         entries = {key: value for key, value in state_dict.items() if key.startswith(prefix)}
         key = prefix + _stamp.KEY
         if not entries:
