@@ -2,8 +2,10 @@
 
 import copy
 import io
+import operator
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from support import (
@@ -215,6 +217,38 @@ def test_gradients_of_different_rows_cannot_be_combined(job, other_ids, ending):
     assert first.norm() <= gradient.norm()
     with pytest.raises(downpour.UsageError, match="its rows are unknown"):
         table.rows.grad = torch.ones(gradient.shape)
+
+
+@pytest.mark.filterwarnings("ignore:__array_wrap__")
+@pytest.mark.parametrize("export", [torch.Tensor.numpy, np.asarray, torch.Tensor.tolist])
+def test_values_from_numpy_cannot_enter_the_gradient_of_a_table(job, export):
+    table = downpour.nn.Embedding("t", 2, init=downpour.init.Constant(1.0))
+    optimizer = job.optimizer(table, downpour.optim.SGD(1.0))
+    table(torch.tensor([0, 1])).sum().backward()
+    # Noise is welcome, as long as it cannot be an earlier gradient.
+    table.rows.grad.add_(torch.ones(2, 2))
+    first = torch.tensor(export(table.rows.grad))
+    optimizer.zero_grad()
+    table(torch.tensor([5, 6])).sum().backward()
+    gradient = table.rows.grad
+    for combine in (
+        lambda: gradient.copy_(first),
+        lambda: gradient.data.add_(first),
+        lambda: operator.iadd(gradient, first),
+        lambda: operator.setitem(gradient, ..., first),
+        lambda: setattr(gradient, "data", first),
+        lambda: torch.add(gradient, first, out=gradient),
+        lambda: torch._foreach_add_([gradient], [first]),
+        lambda: setattr(table.rows, "grad", gradient + first),
+        lambda: setattr(table.rows, "grad", gradient + first.numpy()),
+    ):
+        with pytest.raises(downpour.UsageError, match="rows are unknown"):
+            combine()
+    with pytest.raises(ValueError, match="read-only"):
+        gradient.numpy()[:] = first.numpy()
+    gradient.add_(table.rows.data, alpha=2).mul_(torch.tensor([1.0, 0.0]))
+    optimizer.step()
+    assert job.table("t").read([5]).tolist() == [[-2.0, 1.0]]
 
 
 def test_autograd_grad_of_a_table_is_refused(job):

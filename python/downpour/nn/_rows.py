@@ -95,6 +95,7 @@ class TableRows:
         self.expects_gradient = False
         #: True once PyTorch's functions for clipping have read the gradient.
         self.was_clipped_locally = False
+        self.exports = _gradient.Exports()
         self._empty: Tensor | None = None
         #: Whether `model.parameters()` includes the parameter.
         self._is_in_model = is_in_model
@@ -241,7 +242,7 @@ class _OpenParameter(_WatchedParameter):
         with _torch_private.ignoring_subclasses():
             gradient: Tensor | None = _grad.__get__(self)
             if gradient is not None and (table := _open_tables.get(id(self))) is not None:
-                rows = _gradient.Rows(table.keys, self.detach())
+                rows = _gradient.Rows(table.keys, self.detach(), table.exports)
                 _gradient.mark(gradient, {table.table.name: rows})
                 table.was_clipped_locally |= _torch_private.is_called_by_clipping()
             return gradient
