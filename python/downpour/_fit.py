@@ -17,6 +17,7 @@ from torch import Tensor
 from downpour import _export
 from downpour._base import _torch_private
 from downpour._evaluation import _outputs
+from downpour._training._label_check import LabelCheck
 from downpour._training._loader import Loader, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._optimizer import Optimizer
@@ -98,10 +99,13 @@ def fit(
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:
         module.train()
+    check = LabelCheck(module, loss) if loss is not None and loader.schema.labels else None
     loss = loss or SchemaLoss(module, model, loader.schema, outputs, isinstance(data, Stream))
-    with closing(iter(loader)) as read:
+    with closing(iter(loader)) as read, check.watching() if check else nullcontext():
         batches = _export.storing_network(worker, read) if isinstance(data, Stream) else read
-        history = run.train(loader, batches, optimizer, loss)
+        history = run.train(loader, batches, optimizer, check or loss)
+    if check is not None and (warning := check.warning()) is not None:
+        model.native.warn(warning)
     if is_open_ended and not loader.stopped_early and run.validated_epochs == _EPOCHS_MAX:
         _log.warning(
             "job %r has trained %d epochs without stopping early; to go on, pass more `epochs`",

@@ -262,8 +262,9 @@ class Job:
         Every worker makes the same call, and a restarted program resumes. To choose the update
         rules, call `optimizer` with the model first. Otherwise its defaults apply. The gradient of
         a short batch is multiplied by `len(batch) / batch_size`, so every sample counts the same.
-        With the schema's loss, a run of 20 or more steps adds to `warnings` if its last steps were
-        no better than a constant prediction.
+        A run of 20 or more steps adds to `warnings` if its last steps were no better than a
+        constant prediction. With another loss than the schema's, that means that the model's
+        results, if they have the shape of the labels, were not correlated with those.
 
         Args:
             model: A module that takes a `Batch`, such as those of `downpour.models`.
@@ -333,8 +334,8 @@ class Job:
         """Waits for this worker's pushes, and loads the current dense weights into the model.
 
         `model.eval()` and the end of a loader do this too. Until its next step, other workers
-        wait for this one only in "sync" and "hybrid" mode. Do not call it between a forward pass
-        and its backward pass.
+        wait for this one only in "sync" and "hybrid" mode, in which the changes of its buffers
+        wait for that step too. Do not call it between a forward pass and its backward pass.
         """
         step = self._worker.require_model().step
         step.forget_rows()

@@ -61,7 +61,7 @@ def test_large_values_are_named_without_a_reported_loss(job, tmp_path):
 
 @pytest.mark.parametrize(
     ("is_learnable", "has_own_loss", "warns"),
-    [(True, False, False), (False, False, True), (False, True, False)],
+    [(True, False, False), (False, False, True), (True, True, False), (False, True, True)],
 )
 def test_fit_warns_if_it_ends_no_better_than_a_constant(
     job, tmp_path, is_learnable, has_own_loss, warns
@@ -70,7 +70,7 @@ def test_fit_warns_if_it_ends_no_better_than_a_constant(
     model = Net()
 
     def own_loss(batch):
-        return 1 + model(batch).square().mean()
+        return 1 + (model(batch) - batch.labels).square().mean()
 
     data = write(tmp_path / "a.csv", rows)
     job.fit(model, data, SCHEMA, batch_size=16, loss=own_loss if has_own_loss else None)
