@@ -1,6 +1,7 @@
 """Trains with Hugging Face Accelerate on a job (docs/guides/trainers.md)."""
 
 import os
+from collections.abc import Iterable
 from contextlib import ExitStack
 
 import accelerate
@@ -11,6 +12,7 @@ from downpour import Job
 __all__ = ["Accelerator"]
 
 _Path = str | os.PathLike[str]
+_Parameters = torch.Tensor | Iterable[torch.Tensor]
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
@@ -58,6 +60,23 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         optimizer: torch.optim.Optimizer = super().prepare_optimizer(*args, **kwargs)
         return optimizer
 
+    def clip_grad_norm_(
+        self, parameters: _Parameters, max_norm: float, norm_type: float = 2
+    ) -> torch.Tensor:
+        """Clips as Accelerate does. In "sync" mode, the norm is that of the averaged gradient."""
+        parameters = _listed(parameters)
+        if not self._support.averages(parameters):
+            norm: torch.Tensor = super().clip_grad_norm_(parameters, max_norm, norm_type)
+            return norm
+        self.unscale_gradients()
+        return self._support.clip_grad_norm_(parameters, max_norm, norm_type)
+
+    def clip_grad_value_(self, parameters: _Parameters, clip_value: float) -> None:
+        """Clips as Accelerate does. Raises `UsageError` for several workers in "sync" mode."""
+        parameters = _listed(parameters)
+        self._support.check_value_clipping(parameters)
+        super().clip_grad_value_(parameters, clip_value)
+
     def wait_for_everyone(self) -> None:
         """Waits for all workers and their pushes, so that each has the same model."""
         self._support.synchronize()
@@ -86,6 +105,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         with self._support.without_saving():
             super().load_state(*args, **kwargs)
         self._support.barrier()
+
+
+def _listed(parameters: _Parameters) -> list[torch.Tensor]:
+    return [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
 
 
 def _folder(checkpoint: _Path) -> str:

@@ -9,10 +9,11 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Trainer
+from lightning.pytorch.core.optimizer import LightningOptimizer
 from lightning.pytorch.strategies import DDPStrategy, ParallelStrategy
-from lightning.pytorch.utilities import rank_zero_only
+from lightning.pytorch.utilities import GradClipAlgorithmType, rank_zero_only
 
-from downpour import Job, Loader
+from downpour import Job, Loader, Optimizer
 
 __all__ = ["Strategy"]
 
@@ -77,6 +78,34 @@ class Strategy(ParallelStrategy):  # type: ignore[misc]
                 raise ValueError("configure_optimizers must return job.optimizer(self)")
             self._job.attach(self.lightning_module)
         self._support.check_optimizer()
+        # All of Lightning's clipping goes through this method.
+        self.precision_plugin.clip_gradients = self._clip_gradients
+
+    def _clip_gradients(
+        self,
+        optimizer: torch.optim.Optimizer,
+        clip_val: float = 0.0,
+        gradient_clip_algorithm: GradClipAlgorithmType = GradClipAlgorithmType.NORM,
+    ) -> None:
+        plugin = self.precision_plugin
+        # Manual optimization passes a wrapper.
+        own = optimizer.optimizer if isinstance(optimizer, LightningOptimizer) else optimizer
+        if not isinstance(own, Optimizer) or clip_val <= 0:
+            type(plugin).clip_gradients(plugin, optimizer, clip_val, gradient_clip_algorithm)
+            return
+        parameters = list(own.parameters())
+        is_by_value = gradient_clip_algorithm == GradClipAlgorithmType.VALUE
+        if is_by_value:
+            self._support.check_value_clipping(parameters)
+        # Lightning leaves the unscaling to this optimizer's step, and would refuse to clip.
+        if (scaler := getattr(plugin, "scaler", None)) is not None:
+            scaler.unscale_(own)
+        if is_by_value:
+            plugin.clip_grad_by_value(optimizer, clip_val)
+        elif self._support.averages(parameters):
+            self._support.clip_grad_norm_(parameters, clip_val)
+        else:
+            plugin.clip_grad_by_norm(optimizer, clip_val)
 
     def process_dataloader(self, dataloader: object) -> object:
         self._support.check_data(dataloader)

@@ -79,6 +79,18 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         # This mode only leaves out DistributedDataParallel.
         accelerator = self.accelerator
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)
+        self._clip_own_gradient = accelerator.clip_grad_norm_
+        accelerator.clip_grad_norm_ = self._clip_gradient
+
+    def _clip_gradient(
+        self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2
+    ) -> torch.Tensor:
+        parameters = list(parameters)
+        if not self._support.averages(parameters):
+            norm: torch.Tensor = self._clip_own_gradient(parameters, max_norm, norm_type)
+            return norm
+        self.accelerator.unscale_gradients()
+        return self._support.clip_grad_norm_(parameters, max_norm, norm_type)
 
     def create_optimizer(self, *args: object, **kwargs: object) -> torch.optim.Optimizer:
         optimizer: torch.optim.Optimizer | None = self.optimizer

@@ -290,6 +290,27 @@ def test_clipping_of_one_members_gradient_gives_a_warning(in_members):
         in_members(work)
 
 
+def test_trainer_clips_the_averaged_gradient_or_refuses(cluster, job, in_members, monkeypatch):
+    monkeypatch.setattr(type(job.trainer_support), "is_distributed", True)
+
+    def work(own):
+        counter = Counter(own)
+        support = own.trainer_support
+        parameters = list(counter.table.parameters())
+        (-(6 + 2 * own.worker) * counter.table(torch.tensor([own.worker])).sum()).backward()
+        assert support.averages(parameters) and not support.averages([torch.zeros(1)])
+        with pytest.raises(downpour.UsageError, match="clip by the norm instead"):
+            support.check_value_clipping(parameters)
+        for given, norm_type in [(parameters, 1), ([], 2)]:
+            with pytest.raises(downpour.UsageError, match="L2 norm over all parameters"):
+                support.clip_grad_norm_(given, 1.0, norm_type)
+        assert support.clip_grad_norm_(parameters, 1.0) == 5
+        counter.optimizer.step()
+
+    in_members(work)
+    assert rows(cluster, job, 2) == pytest.approx([0.6, 0.8])
+
+
 def test_trainer_waits_for_a_member_with_more_steps(cluster, job, in_members, monkeypatch):
     barrier = threading.Barrier(2, timeout=60)
     monkeypatch.setattr(torch.distributed, "barrier", barrier.wait)

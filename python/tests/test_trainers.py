@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+import trainer_clipping
 import trainer_runs
 from pages import blocks, run
 from support import write_parquet
@@ -14,6 +15,10 @@ from trainer_runs import ITEMS, LABELS, Run
 pytestmark = [pytest.mark.full, pytest.mark.trainers]
 
 TRAINERS = ["lightning", "accelerate", "transformers"]
+TORCHRUN = [
+    *("-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"),
+    *("--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
+]
 
 
 @pytest.fixture(autouse=True)
@@ -60,11 +65,9 @@ def test_a_checkpoint_can_move(job, tmp_path):
     [*((trainer, "DataLoader") for trainer in TRAINERS), ("accelerate", "job.loader")],
 )
 def test_two_workers_resume_and_load_the_best_epoch(tmp_path, trainer, source):
-    torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d"]
-    torchrun += ["--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     folder = tmp_path / "run"
-    assert launch(trainer, folder, source, 10, launcher=torchrun) != 0
-    assert launch(trainer, folder, source, -1, launcher=torchrun) == 0
+    assert launch(trainer, folder, source, 10, launcher=TORCHRUN) != 0
+    assert launch(trainer, folder, source, -1, launcher=TORCHRUN) == 0
     chief, other = (json.loads((folder / f"result-{rank}.json").read_text()) for rank in (0, 1))
     epochs = len(chief["losses"])
     assert 0 < epochs < 4 and chief["steps"] + other["steps"] == 8 * epochs
@@ -72,6 +75,14 @@ def test_two_workers_resume_and_load_the_best_epoch(tmp_path, trainer, source):
     first = float((folder / "first-loss").read_text())
     assert chief["best"] == other["best"] == pytest.approx(first, abs=1e-6)
     assert chief["losses"][0] > first
+
+
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_two_workers_clip_their_averaged_gradient(tmp_path, trainer):
+    command = [sys.executable, *TORCHRUN, trainer_clipping.__file__, trainer, tmp_path]
+    subprocess.run(command, check=True)
+    rows = json.loads((tmp_path / "rows-0.json").read_text())
+    assert rows == pytest.approx([gain / 13 for gain in trainer_clipping.GAINS], abs=1e-5)
 
 
 def test_the_guide_runs(tmp_path):

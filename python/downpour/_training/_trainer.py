@@ -7,7 +7,7 @@ overwritten its own files.
 import logging
 import re
 import uuid
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Iterable, Iterator, MutableMapping
 from contextlib import AbstractContextManager, contextmanager
 
 import torch
@@ -16,6 +16,7 @@ import torch.distributed as dist
 from downpour._base import _check, _environment
 from downpour._training._loader import Loader
 from downpour._training._model import AttachedModel
+from downpour._training._optimizer import Optimizer
 from downpour._training._worker import Worker
 from downpour.errors import UsageError
 from downpour.nn import _stamp
@@ -103,6 +104,52 @@ class TrainerSupport:
                 "job.loader gives workers different numbers of batches, but this trainer's "
                 "processes wait for each other's steps; use a DataLoader, or train with Accelerate "
                 "or job.fit"
+            )
+
+    def averages(self, parameters: Iterable[torch.Tensor]) -> bool:
+        """Returns whether the servers average the gradient of any of `parameters` in rounds.
+
+        A process then has only its own share of that gradient, so the trainer must not clip it.
+        It must call `clip_grad_norm_` in place of its own clipping by the norm.
+        """
+        model = self._worker.model
+        if model is None or not (self.is_distributed and self._session.has_fixed_rounds()):
+            return False
+        return not set(map(id, parameters)).isdisjoint(map(id, model.module.parameters()))
+
+    def clip_grad_norm_(
+        self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2.0
+    ) -> torch.Tensor:
+        """Calls `Optimizer.clip_grad_norm_` for the arguments of PyTorch's function of that name.
+
+        Returns:
+            The norm of the averaged gradient before clipping.
+
+        Raises:
+            UsageError: `parameters` lacks a trained one of the model, or `norm_type` is not 2.
+        """
+        model = self._worker.require_model()
+        parameters = list(parameters)
+        trained = {id(own) for own in model.module.parameters() if own.requires_grad}
+        is_whole = trained <= set(map(id, parameters))
+        if not (isinstance(model.optimizer, Optimizer) and is_whole and float(norm_type) == 2):
+            raise UsageError(
+                "the servers can clip the averaged gradient only by its L2 norm over all "
+                "parameters of job.optimizer(); pass model.parameters() and norm_type=2"
+            )
+        norm: torch.Tensor = model.optimizer.clip_grad_norm_(max_norm, others=parameters)
+        return norm
+
+    def check_value_clipping(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Checks that a trainer can clip the gradients of `parameters` by value.
+
+        Raises:
+            UsageError: The servers average those gradients, and a process has only its share.
+        """
+        if self.averages(parameters):
+            raise UsageError(
+                "clipping by value would change each worker's gradient before the servers average "
+                "them, which DistributedDataParallel does afterward; clip by the norm instead"
             )
 
     def end_loop(self) -> None:
