@@ -14,6 +14,24 @@ from downpour.errors import UsageError
 _log = logging.getLogger("downpour")
 
 _SAMPLES_MAX = 2**64 - 1
+#: The interval between the snapshots of a scheduler. It must be a power of two.
+_SNAPSHOT_STEPS = 64
+
+
+class _Snapshot:
+    """The state of a scheduler, with the options of its optimizer's groups."""
+
+    def __init__(self, scheduler: LRScheduler) -> None:
+        self._state = copy.deepcopy(scheduler.state_dict())
+        self._options = [
+            {name: copy.deepcopy(value) for name, value in group.items() if name != "params"}
+            for group in scheduler.optimizer.param_groups
+        ]
+
+    def restore(self, scheduler: LRScheduler) -> None:
+        scheduler.load_state_dict(copy.deepcopy(self._state))
+        for group, options in zip(scheduler.optimizer.param_groups, self._options, strict=True):
+            group.update(copy.deepcopy(options))
 
 
 class _Follower:
@@ -23,20 +41,25 @@ class _Follower:
         self._scheduler = scheduler
         self.samples_per_step = samples_per_step
         self._start = start
-        self._initial_state = copy.deepcopy(scheduler.state_dict())
-        self._initial_options = [
-            {name: copy.deepcopy(value) for name, value in group.items() if name != "params"}
-            for group in scheduler.optimizer.param_groups
-        ]
         self._steps = 0
+        #: Earlier states by their step. Most schedulers derive a rate from the last one, so none
+        #: can step back.
+        self._snapshots = {0: _Snapshot(scheduler)}
 
-    def rewind(self) -> None:
-        """Returns to step 0. Most schedulers derive a rate from the last, so none can step back."""
-        self._scheduler.load_state_dict(copy.deepcopy(self._initial_state))
-        groups = self._scheduler.optimizer.param_groups
-        for group, options in zip(groups, self._initial_options, strict=True):
-            group.update(copy.deepcopy(options))
-        self._steps = 0
+    def rewind(self, steps: int | None = None) -> None:
+        """Returns to the latest snapshot that is not after `steps`, or else the current step."""
+        limit = self._steps if steps is None else steps
+        self._snapshots = {step: own for step, own in self._snapshots.items() if step <= limit}
+        self._steps = max(self._snapshots)
+        self._snapshots[self._steps].restore(self._scheduler)
+
+    def _take_snapshot(self) -> None:
+        """Keeps about two snapshots for each doubling of the distance from the current step."""
+        self._snapshots[self._steps] = _Snapshot(self._scheduler)
+        for step in list(self._snapshots)[1:]:
+            power_of_two = step & -step
+            if self._steps - step > 2 * power_of_two:
+                del self._snapshots[step]
 
     def move_to(self, progress: int) -> None:
         # A ChainedScheduler has no count of its own.
@@ -47,10 +70,12 @@ class _Follower:
             )
         steps = max(progress - self._start, 0) // self.samples_per_step
         if steps < self._steps:
-            self.rewind()
+            self.rewind(steps)
         while self._steps < steps:
             self._scheduler.step()
             self._steps += 1
+            if self._steps % _SNAPSHOT_STEPS == 0:
+                self._take_snapshot()
 
 
 class Scheduling:
