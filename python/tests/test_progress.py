@@ -15,6 +15,7 @@ import torch
 from torch.optim import lr_scheduler
 
 import downpour
+from downpour.models._sampling import positive_mean
 from downpour.optim import SGD, Adagrad
 
 SCHEMA = {"dim": 1, "key": [{"column": "row", "raw": True}]}
@@ -257,6 +258,27 @@ def test_scheduler_goes_back_with_the_model(cluster, tmp_path, schedule):
     cluster.delete_job(tmp_path.name)
 
 
+def test_scheduler_goes_back_without_starting_over(job, tmp_path):
+    calls = []
+
+    def factor(step):
+        calls.append(step)
+        return 0.999
+
+    model = Rates(job)
+    scheduler = lr_scheduler.MultiplicativeLR(model.optimizer, factor)
+    model.optimizer.follow_progress(scheduler, 1)
+    model.train([0] * 1000)
+    checkpoint = job.save(tmp_path)
+    model.train([0] * 100)
+    model.train([0])
+    job.restore(checkpoint, tmp_path)
+    calls.clear()
+    model.train([1])
+    assert model.read([1]) == pytest.approx([0.999**1000])
+    assert calls == list(range(961, 1001))
+
+
 def test_scheduler_cannot_follow_and_be_stepped(job):
     model = Rates(job)
     optimizer = model.optimizer
@@ -299,6 +321,17 @@ def test_mean_weight_survives_a_resume(cluster, tmp_path):
 
     assert divided([1.0, 3.0]) == [0.5, 1.5]
     assert divided([2.0, 10.0]) == [0.5, 2.5]
+
+
+@pytest.mark.parametrize("unit", [1.0, 1000.0])
+def test_dataset_batch_needs_the_divisor_of_a_job(job, unit):
+    data = {"row": [1, 2], "weight": [unit, 3 * unit]}
+    [batch] = downpour.Dataset(data, {**SCHEMA, "weight": "weight"})
+    losses = torch.tensor([4.0, 0.0])
+    with pytest.raises(downpour.UsageError, match=r"job\.loss_weights\(batch\.weights\)"):
+        positive_mean(losses, batch, batch["row"])
+    batch.loss_weights = job.loss_weights(batch.weights)
+    assert positive_mean(losses, batch.to("cpu"), batch["row"]) == 1.0
 
 
 @pytest.mark.parametrize("weight", [-1.0, math.nan, math.inf])

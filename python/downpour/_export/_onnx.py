@@ -106,8 +106,9 @@ class _Batch(Batch):
         self.number = None
         self.sparse = take(prefix + "sparse", batch.sparse)
         self.numbers = take(prefix + "numbers", batch.numbers, "numbers")
-        for name in ("labels", "weights", "loss_weights", "users"):
+        for name in ("labels", "weights", "users"):
             setattr(self, name, take(prefix + name, getattr(batch, name)))
+        self.loss_weights = take(prefix + "loss_weights", batch.weights)
 
     def __getitem__(self, name: str) -> Tensor:
         keys: Tensor = self._take(f"{self._prefix}keys.{name}", self._batch[name], "keys", [name])

@@ -14,6 +14,7 @@ from torch import Tensor
 from downpour import _native
 from downpour._base._device import Floats, Upload
 from downpour.data._schema import Schema
+from downpour.errors import UsageError
 
 
 class Bags(NamedTuple):
@@ -63,9 +64,6 @@ class Batch:
         labels: Shape `[batch]` for one label, and otherwise `[batch, labels]`. A missing label is
             NaN.
         weights: The sample weights with shape `[batch]`, if the schema has a `weight` column.
-        loss_weights: The factors for the samples' losses, of which the plain mean is the batch's
-            loss. A training loader divides `weights` by the job's mean weight, as
-            `Job.loss_weights` does. In any other batch, they are `weights`.
         users: The hashed user IDs with shape `[batch]`, if the schema has a `user` column.
         epoch: The epoch that the samples belong to, counted from 0.
 
@@ -100,7 +98,7 @@ class Batch:
         labels = torch.from_numpy(matrix)
         self.labels = labels[:, 0] if len(schema.labels) == 1 else labels
         self.weights = optional(columns.weights)
-        self.loss_weights = self.weights
+        self._loss_weights: Tensor | None = None
         self.users = optional(columns.users)
         self.epoch = columns.epoch
         #: The loader's number for the batch, which copies on other devices keep.
@@ -113,6 +111,29 @@ class Batch:
         lengths = columns.lengths.reshape(len(names), size)
         self._starts: list[int] = [0, *lengths.sum(1).cumsum().tolist()]
         self.longest: list[int] = lengths.max(1).tolist()
+
+    @property
+    def loss_weights(self) -> Tensor | None:
+        """The `[batch]` factors for the samples' losses, whose plain mean is the batch's loss.
+
+        A training loader sets them to `weights` divided by the job's mean weight. They are `None`
+        without a `weight` column.
+
+        Raises:
+            UsageError: The batch has weights, but comes from a `Dataset` or an evaluation, and the
+                program has not assigned this attribute.
+        """
+        if self._loss_weights is None and self.weights is not None:
+            raise UsageError(
+                "this batch has no loss_weights, because only a training job.loader divides by the "
+                "job's mean weight; first set batch.loss_weights to "
+                "job.loss_weights(batch.weights) for training, or to batch.weights for a metric"
+            )
+        return self._loss_weights
+
+    @loss_weights.setter
+    def loss_weights(self, weights: Tensor | None) -> None:
+        self._loss_weights = weights
 
     def __len__(self) -> int:
         return len(self.numbers)

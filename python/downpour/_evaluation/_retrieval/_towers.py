@@ -77,7 +77,6 @@ class Towers:
         changed = (Inputs.of(batch) | Inputs(shortened, {})).to_batch(self._columns.schema)
         changed.labels = batch.labels
         changed.weights = batch.weights
-        changed.loss_weights = batch.loss_weights
         changed.users = batch.users
         return changed
 
