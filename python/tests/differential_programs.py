@@ -224,9 +224,6 @@ def _step(draw, program: Program, workers: int, is_final: bool) -> Step:
         step = replace(step, batches=1)
     elif step.style in ("discard", "sources"):
         step = replace(step, batches=2)
-    elif step.style == "trial" and workers > 1 and program.has_batch_norm:
-        # Statistics that change outside of a step replace the job's, so the last worker wins.
-        step = replace(step, style="plain")
     if _chance(draw, 4):
         step = replace(step, side_users=draw(_one_of("chief", "none")))
     if _chance(draw, 10):
@@ -241,11 +238,8 @@ def _step(draw, program: Program, workers: int, is_final: bool) -> Step:
         work = draw(_one_of("predict", "predict", "predict", "evaluate", "refresh", "save"))
         is_inside_step = work == "predict" and _chance(draw, 3)
         step = replace(step, pause=Pause(work, draw(any_worker), is_inside_step))
-    # Outside of a round, the workers' changes of a buffer would arrive in any order.
-    shares_buffers = workers > 1 and (program.buffers or program.has_batch_norm)
-    must_push = shares_buffers and (is_final or step.pause)
     # A resumed loader would yield the batches of a skipped last step again.
-    must_push = must_push or (is_final and program.has_loader and len(program.runs) > 1)
+    must_push = is_final and program.has_loader and len(program.runs) > 1
     if not must_push and _chance(draw, 6):
         step = replace(step, overflow=(draw(any_worker), draw(_one_of("user", "head"))))
     return step
@@ -261,10 +255,6 @@ def _run(draw, program: Program, workers: int) -> Run:
             shortfall = draw(_one_of(*range(count)))
         final = (count - 1, count - 1 - shortfall)
         steps = [_step(draw, program, workers, index in final) for index in range(count)]
-    for index in range(1, count):
-        # A reset reaches the job at once, so another worker's evaluation might see it early.
-        if workers > 1 and steps[index - 1].pause:
-            steps[index] = replace(steps[index], resets_buffers=False)
     return Run(tuple(steps), workers, shortfall, _chance(draw, 2), _chance(draw, 2))
 
 

@@ -194,14 +194,6 @@ def merge(name: str, before: Tensor, changed: list[Tensor]) -> Tensor:
     return merged.where(differs.any(0), before)
 
 
-def rebase(name: str, before: Tensor, own: Tensor, merged: Tensor) -> Tensor:
-    """Returns a worker's buffer after a round that has left out its changes."""
-    rule = BUFFERS.get(name)
-    if rule == "last":
-        return own.where(own != before, merged)
-    return torch.maximum(own, merged) if rule == "max" else merged + (own - before)
-
-
 class Reference:
     """The state of one program, which goes through all of its runs.
 
@@ -222,7 +214,7 @@ class Reference:
                 self.updates[parameter] = Update(parameter, rule)
             if name in TABLES:
                 self.updates[module.weight].used_rows = set()
-        #: The buffers of the workers whose changes no round has merged yet.
+        #: The buffers of each worker of the current round.
         self.unmerged: dict[int, Results] = {}
 
     def train(self, rounds: Rounds) -> Results:
@@ -269,7 +261,7 @@ class Reference:
         for turn in turns:
             for parameter, gradient in zeroed.items():
                 parameter.grad = None if gradient is None else gradient.clone()
-            load_buffers(self.model, self.unmerged.get(turn.worker, buffers))
+            load_buffers(self.model, buffers)
             self.job.worker = turn.worker
             seen.append(script.compute(step, turn.worker, self.batches(turn)))
             self.unmerged[turn.worker] = buffers_of(self.model)
@@ -306,20 +298,15 @@ class Reference:
                 self.job.pending[turn.worker] = replace(pending, samples=0)
 
     def _merge_buffers(self, before: Results, turns: Sequence[Turn], skipping: int | None) -> None:
-        """Merges the changes of all workers, except those of one that has overflowed."""
+        """Merges the changes of all workers. `skipping` is one that has overflowed."""
         own = {turn.worker: self.unmerged.pop(turn.worker) for turn in turns}
-        first = own[turns[0].worker]
-        # A gradient scaler keeps that worker's changes, and `on_nonfinite` drops them.
-        keeps = self.program.scales_loss
-        skipped = None if keeps and len(turns) == 1 else own.pop(skipping, None)
         merged = dict(before)
         for name, value in before.items():
+            # A gradient scaler keeps the statistics of that worker, and `on_nonfinite` drops them.
+            left_out = None if name in BUFFERS or self.program.scales_loss else skipping
+            changed = [buffers[name] for worker, buffers in own.items() if worker != left_out]
             if name.endswith("num_batches_tracked"):
-                merged[name] = first[name]
-            elif own:
-                merged[name] = merge(name, value, [buffers[name] for buffers in own.values()])
-        if keeps and skipped:
-            self.unmerged[skipping] = {
-                name: rebase(name, before[name], skipped[name], merged[name]) for name in merged
-            }
+                merged[name] = own[turns[0].worker][name]
+            elif changed:
+                merged[name] = merge(name, value, changed)
         load_buffers(self.model, merged)

@@ -1,5 +1,7 @@
 """The merge rules of buffers, for one worker and for several."""
 
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -153,6 +155,129 @@ def test_a_step_that_overflows_keeps_its_changes(job, tmp_path, consistency):
         scaler.update()
     job.attach(other := Observer())
     assert model.total == other.total == 1111
+
+
+@pytest.mark.parametrize("source", ["own batches", "loader"])
+@pytest.mark.parametrize("consistency", ["async", "sync"])
+def test_a_rejected_step_keeps_its_finite_changes(cluster, job, tmp_path, consistency, source):
+    job.consistency = consistency
+    model = Observer()
+    optimizer = job.optimizer(model, buffers=RULES, on_nonfinite="skip")
+    data = range(4)
+    if source == "loader":
+        data = job.loader(write_clicks(tmp_path / "clicks.parquet", 16), SCHEMA, 4)
+    for step, _ in enumerate(data):
+        (model(10**step) * (torch.inf if step % 2 else 1)).backward()
+        if step == 1:
+            model.level.fill_(torch.nan)
+        optimizer.step()
+    assert values(model) == stored(cluster, job)
+    assert (model.total, model.level) == (1111, 1000)
+
+
+def in_rounds(cluster, job, work):
+    """Runs `work(job)` in two members of synchronous rounds, and returns their results."""
+
+    def join(index):
+        with cluster.job(job.name, worker=index, workers=2, round_timeout=60) as own:
+            return work(own)
+
+    job.consistency = "sync"
+    job.close()
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(join, range(2)))
+
+
+@pytest.mark.parametrize("source", ["own batches", "prefetch"])
+def test_a_slow_member_reads_a_sum_before_its_reset(cluster, job, source):
+    def work(own):
+        model = Observer()
+        optimizer = own.optimizer(model, buffers=RULES)
+        totals = []
+        for epoch in range(1, 4):
+            data = [epoch * 10 + own.worker] * 2
+            if source == "prefetch":
+                data = own.prefetch(data, lambda _: {"t": torch.tensor([1])})
+            for value in data:
+                model(value).backward()
+                optimizer.step()
+            # A correct run does not depend on this head start.
+            time.sleep(0.2 * own.worker)
+            own.refresh()
+            totals.append((model.total.item(), model.top.item()))
+            model.total.zero_()
+            model.top.zero_()
+            own.refresh()
+        return totals
+
+    assert in_rounds(cluster, job, work) == [[(42, 11), (82, 21), (122, 31)]] * 2
+    assert stored(cluster, job)["total"] == 0
+
+
+def test_changes_between_rounds_wait_for_the_next_one(cluster, job, tmp_path):
+    def work(own):
+        model = Observer()
+        optimizer = own.optimizer(model, buffers=RULES)
+        model.level.fill_(10 + own.worker)
+        model.total += 5
+        barrier.wait()
+        own.refresh()
+        for save in (model.state_dict, lambda: own.save(tmp_path)):
+            with pytest.raises(downpour.UsageError, match="total has changed since the last step"):
+                save()
+        barrier.wait()
+        own.refresh()
+        assert (model.level, model.total) == (10 + own.worker, 5)
+        model.item(torch.tensor([1])).sum().backward()
+        optimizer.step()
+        return model.level, model.total
+
+    barrier = threading.Barrier(2, timeout=60)
+    assert in_rounds(cluster, job, work) == [(10.5, 10)] * 2
+
+
+def test_a_trainer_merges_the_changes_between_rounds(cluster, job, monkeypatch):
+    monkeypatch.setattr(torch.distributed, "barrier", threading.Barrier(2, timeout=60).wait)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
+    monkeypatch.setattr(type(job.trainer_support), "is_distributed", True)
+
+    def work(own):
+        model = Observer()
+        optimizer = own.optimizer(model, buffers=RULES)
+        model(3).backward()
+        optimizer.step()
+        model.total.zero_()
+        with torch.no_grad():
+            model(10 + own.worker)
+        own.trainer_support.synchronize()
+        state = model.state_dict()
+        return state["level"], state["total"]
+
+    assert in_rounds(cluster, job, work) == [(10, 21)] * 2
+
+
+def test_an_assigned_statistic_replaces_that_of_all_members(cluster, job):
+    def work(own):
+        model = nn.BatchNorm1d(1, momentum=0.5)
+        optimizer = own.optimizer(model)
+        if own.is_chief:
+            model.running_mean.fill_(100)
+        model(torch.tensor([[0.0], [4.0]]) + 4 * own.worker).sum().backward()
+        optimizer.step()
+        return model.running_mean.item()
+
+    assert in_rounds(cluster, job, work) == [52, 52]
+
+
+def test_a_round_refuses_a_large_buffer_without_a_rule(cluster, job):
+    job.consistency = "sync"
+    model = nn.Linear(1, 1)
+    model.counts = nn.Buffer(torch.zeros(70_000, dtype=torch.int16))
+    job.optimizer(model)
+    model.counts += 1
+    advice = r"buffers=\{'counts': 'last'\}"
+    with cluster.job(job.name, worker=1), pytest.raises(downpour.UsageError, match=advice):
+        job.refresh()
 
 
 def test_changes_between_steps_add_up_and_a_reset_counts_once(cluster, job):

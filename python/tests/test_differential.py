@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from differential_programs import Program, Rule, Run, Step, programs
-from differential_reference import Reference, buffers_of, load_buffers
+from differential_programs import Pause, Program, Rule, Run, Step, programs
+from differential_reference import Reference, buffers_of
 from differential_script import Results, own_turns
 from differential_workers import Training, initial_rows
 from hypothesis import HealthCheck, Phase, given, settings
@@ -137,6 +137,34 @@ def test_buffers_outlast_a_step_without_a_push(cluster, tmp_path, source, worker
     assert Comparison(cluster, tmp_path).verdict(program) == "equal"
 
 
+@pytest.mark.parametrize(
+    ("source", "scales_loss", "steps"),
+    [
+        ("own", False, (Step(style="trial"), Step(style="trial"))),
+        ("prefetch", False, (Step(pause=Pause("predict", 1)), Step(resets_buffers=True))),
+        ("own", True, (Step(overflow=(0, "head"), pause=Pause("save")), Step())),
+        ("prefetch", True, (Step(), Step(overflow=(1, "head"), resets_buffers=True))),
+        ("own", False, (Step(), Step(overflow=(1, "head")))),
+    ],
+    ids=["trial", "reset", "overflow before a save", "last step overflows", "rejected step"],
+)
+def test_buffers_do_not_depend_on_the_speed_of_members(
+    cluster, tmp_path, source, scales_loss, steps
+):
+    rule = Rule("SGD", {"lr": 0.1})
+    program = Program(
+        runs=(Run(steps, workers=2),),
+        sparse=rule,
+        dense=rule,
+        source=source,
+        clipping="optimizer",
+        scales_loss=scales_loss,
+        has_batch_norm=True,
+        buffers=("center", "seen", "peak"),
+    )
+    assert Comparison(cluster, tmp_path).verdict(program) == "equal"
+
+
 @pytest.mark.full
 @pytest.mark.timeout(0)
 def test_many_programs_equal_pytorch(cluster, tmp_path):
@@ -170,7 +198,6 @@ class DistributedReference(Reference):
             own.model = model = copy.deepcopy(self.model)
             for theirs, ours in zip(model.parameters(), self.model.parameters(), strict=True):
                 theirs.grad = copy.deepcopy(ours.grad)
-            load_buffers(model, self.unmerged.get(turn.worker, buffers_of(self.model)))
             own.job = copy.copy(self.job)
             own.job.worker = turn.worker
             # This optimizer only zeroes gradients.
