@@ -99,6 +99,9 @@ pub struct PushBatch<'a> {
     /// The number of other steps that the gradients are expected to miss, for which the servers
     /// correct the dense ones and those with `summaries`. Default: 0.
     pub missed_steps: u32,
+    /// Whether a table whose optimizer corrects its bias counts the step on all shards, even on
+    /// those that get none of its rows. In a round, it always does. Default: false.
+    pub counts_on_all_shards: bool,
     /// Multipliers of the variables' learning rates, for this push only. Each must be finite and at
     /// least 0. Default: 1.
     pub lr_scales: BTreeMap<VariableId, f32>,

@@ -94,9 +94,9 @@ impl Contributions {
         self.sessions.get(&session).is_some_and(|known| known.round > round)
     }
 
-    /// Buffers gradients until their round ends. A session may push repeatedly for one round, so
-    /// empty changes are not stored. Only the session's latest round is kept; returns true if that
-    /// dropped any gradients.
+    /// Buffers gradients until their round ends. An empty list of rows makes its table count the
+    /// step. A session may push repeatedly for one round, so no other empty change is stored. Only
+    /// the session's latest round is kept; returns true if that dropped any gradients.
     pub(crate) fn insert(
         &mut self,
         session: SessionId,
@@ -112,7 +112,9 @@ impl Contributions {
             self.bytes -= buffered.bytes();
             *buffered = Contribution { round, ..Contribution::default() };
         }
-        if buffered.round == round && !change.is_empty() {
+        let counts_step =
+            matches!(change, Change::Rows { .. }) && !buffered.rates.contains_key(&variable);
+        if buffered.round == round && (counts_step || !change.is_empty()) {
             self.bytes += cost(&change);
             buffered.updates.push((variable, change));
         }

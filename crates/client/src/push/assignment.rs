@@ -111,8 +111,8 @@ impl Assignment<'_> {
     pub(crate) fn split(&self, view: &JobView) -> Result<BTreeMap<ShardId, v1::Assignment>, Error> {
         let stride = self.check(view)?;
         let unknown = || Error::unknown_variable(&view.spec.name, self.variable);
-        let router =
-            view.variable(self.variable).ok_or_else(unknown)?.spec.router(view.spec.shards);
+        let spec = &view.variable(self.variable).ok_or_else(unknown)?.spec;
+        let router = spec.router(view.spec.shards);
         let item = |(&key, values)| (router.shard_of(key), key, values);
         let mut items: Vec<_> =
             self.keys.iter().zip(self.values.chunks(stride)).map(item).collect();
@@ -137,6 +137,16 @@ impl Assignment<'_> {
                 },
             )
         });
-        Ok(parts.collect())
+        let mut parts = BTreeMap::from_iter(parts);
+        // The shards that get no row must agree with the others on the table's step count.
+        if steps.is_some()
+            && matches!(spec.shape, Shape::Table(_))
+            && spec.optimizer.corrects_bias()
+        {
+            for shard in (0..view.spec.shards).map(ShardId) {
+                parts.entry(shard).or_insert(v1::Assignment { steps, ..Default::default() });
+            }
+        }
+        Ok(parts)
     }
 }

@@ -151,7 +151,11 @@ impl<'a> Encoder<'a> {
                 missed_steps: summaries.map(|_| batch.missed_steps),
                 is_in_round: !may_be_stale(rows.variable),
             };
-            Pack::with_format(&mut packs, format).add(rows, summaries, partition);
+            let is_everywhere = (batch.counts_on_all_shards || format.is_in_round)
+                && view
+                    .variable(rows.variable)
+                    .is_some_and(|own| own.spec.optimizer.corrects_bias());
+            Pack::with_format(&mut packs, format).add(rows, summaries, partition, is_everywhere);
         }
         sources.extend(packs.into_iter().map(|pack| Source {
             variable: pack.first_table(),
@@ -260,7 +264,9 @@ impl Source<'_> {
                 (bytes + blocks.len() * NUMBER_BYTES_MAX, tensor.zero_copy.is_none())
             }
             Payload::Assignment(parts) => {
-                (parts.get(&shard).map_or(0, |part| part.keys.len() + part.values.len()), false)
+                let bytes =
+                    |part: &v1::Assignment| PART_BYTES + part.keys.len() + part.values.len();
+                return PartSize { total: parts.get(&shard).map_or(0, bytes), copied: 0 };
             }
         };
         let total = if bytes > 0 { bytes + PART_BYTES } else { 0 };

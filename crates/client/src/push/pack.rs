@@ -43,12 +43,14 @@ struct Table<'a> {
     partition: Partition,
     /// The gradients in wire format, if each shard's rows can be sent without copying.
     zero_copy: Option<Bytes>,
+    /// Whether a shard that has none of the rows gets an empty list, so that it counts the step.
+    is_everywhere: bool,
 }
 
 /// The size of a pack's update to one shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PackSize {
-    /// The number of tables that have rows on the shard.
+    /// The number of tables that the shard gets.
     pub(super) tables: usize,
     /// An upper bound on the bytes of the tensors.
     pub(super) bytes: usize,
@@ -72,11 +74,12 @@ impl<'a> Pack<'a> {
         rows: RowGradients<'a>,
         summaries: Option<&'a [f32]>,
         partition: Partition,
+        is_everywhere: bool,
     ) {
         let is_wire_format = partition.arranged() && !self.format.encoding.is_compressed();
         let zero_copy = rows.gradients.bytes().filter(|_| is_wire_format);
         let summaries = summaries.unwrap_or_default();
-        self.tables.push(Table { rows, summaries, partition, zero_copy });
+        self.tables.push(Table { rows, summaries, partition, zero_copy, is_everywhere });
     }
 
     /// Returns the table that was added first.
@@ -146,10 +149,10 @@ impl<'a> Pack<'a> {
         Some(update)
     }
 
-    /// Iterates over the tables that have rows on `shard`, each with the positions of those rows.
+    /// Iterates over the tables that `shard` gets, each with the positions of its rows there.
     fn lists(&self, shard: ShardId) -> impl Iterator<Item = (&Table<'a>, RowSelection<'_>)> {
         let lists = self.tables.iter().map(move |table| (table, table.partition.on(shard)));
-        lists.filter(|(_, positions)| !positions.is_empty())
+        lists.filter(|(table, positions)| table.is_everywhere || !positions.is_empty())
     }
 }
 

@@ -531,6 +531,12 @@ impl Push {
         PushRate { scale: 1.0, epoch: self.epoch, steps, samples }
     }
 
+    /// Returns true if Adam counts this step even on the shards that get no row. A stale step does
+    /// not have PyTorch's result anyway, so it saves those messages.
+    pub(super) fn counts_on_all_shards(&self) -> bool {
+        self.missed_steps == 0
+    }
+
     fn without_gradients(&self) -> Self {
         Self { clock: self.clock, receipt: self.receipt.clone(), ..Self::default() }
     }
@@ -577,6 +583,7 @@ impl Push {
             compresses: self.compresses,
             summaries: self.summaries.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),
             missed_steps: self.missed_steps,
+            counts_on_all_shards: self.counts_on_all_shards(),
             lr_scales: self.lr_scales.clone(),
             epoch: self.epoch,
             progress: self.progress,

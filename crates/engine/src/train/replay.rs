@@ -338,8 +338,10 @@ impl Missed<'_> {
         let Shape::Table(shape) = &variable.spec.shape else { return None };
         let dim = shape.dim as usize;
         let row = |index: u32| index as usize * dim..(index as usize + 1) * dim;
-        // A shard counts a step of the table only if the push has a row there.
-        let mut is_pushed_to = vec![false; self.sequences.len()];
+        // Otherwise, a shard counts a step of the table only if the push has a row there.
+        let is_everywhere =
+            self.push.counts_on_all_shards() && variable.spec.optimizer.corrects_bias();
+        let mut is_pushed_to = vec![is_everywhere; self.sequences.len()];
         for shard in shards_of(keys, variable.spec.routing_salt(), self.sequences.len() as u32) {
             is_pushed_to[shard as usize] = true;
         }

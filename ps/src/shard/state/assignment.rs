@@ -47,7 +47,10 @@ impl VariableState {
                     true => first_column == 0 && width == table.width(),
                     false => width > 0 && first_column as usize + width <= table.dim(),
                 };
-                columns_fit && table::fits(&assignment.keys, values, width * FLOAT_BYTES)
+                // Without rows, an assignment only sets the table's step count.
+                let is_count = has_state && assignment.keys.is_empty() && values.is_empty();
+                is_count
+                    || (columns_fit && table::fits(&assignment.keys, values, width * FLOAT_BYTES))
             }
             Parameters::Dense(dense) => {
                 first_column == 0 && dense.assigned_bytes(keys, has_state) == Some(values.len())
@@ -67,6 +70,7 @@ impl VariableState {
         let keys = Keys::trusted(&assignment.keys);
         let values = &assignment.values;
         match &mut self.parameters {
+            Parameters::Table(_) if keys.is_empty() => {}
             Parameters::Table(table) => {
                 let stamp = RowStamp::new(lsn, assignment.imported);
                 table.assign(keys, assignment.first_column as usize, values, stamp);

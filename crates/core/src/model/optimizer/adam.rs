@@ -17,10 +17,11 @@ use crate::model::parameter::InvalidParameter;
 /// # Step count
 ///
 /// t counts the pushes that one *shard* has applied to the *variable*, and each log record carries
-/// it. All rows of a table on that shard share the count. With one worker and one shard, it equals
-/// the global step of `torch.optim.Adam` and `torch.optim.SparseAdam`. With many shards, a push
-/// does not count on shards that it does not touch, so t may be lower than the number of steps.
-/// This matters only for early pushes, before βᵗ vanishes.
+/// it. A step of a table reaches even the shards that have none of its rows. So t is the number of
+/// steps in which the table had a gradient, as in `torch.optim.SparseAdam`.
+///
+/// A stale step counts only on the shards that have one of its rows, which saves messages. That
+/// matters only for early steps, before βᵗ vanishes.
 ///
 /// # Stale gradients
 ///

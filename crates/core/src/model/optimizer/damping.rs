@@ -90,6 +90,12 @@ impl OptimizerSpec {
         self.is_trainable() && !matches!(self.rule, Rule::Sgd(_) | Rule::Ftrl(_))
     }
 
+    /// Returns true if an update depends on the number of earlier ones.
+    #[must_use]
+    pub const fn corrects_bias(&self) -> bool {
+        matches!(self.rule, Rule::Adam(_) | Rule::AdamW(_))
+    }
+
     /// Returns true if the rule adds up gradients in a momentum buffer. Unlike the mean that Adam
     /// keeps, that multiplies the rate, so one missed step can make training diverge.
     #[must_use]
