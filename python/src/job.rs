@@ -496,7 +496,7 @@ impl Job {
 
     fn mean_weight(&self, py: Python<'_>, weights: FloatsIn<'_>) -> PyResult<f64> {
         let weights = to_vec(&weights);
-        self.with_job(py, move |job| job.mean_weight(&weights))
+        self.with_state(py, move |_, state| state.mean_weight(&weights))
     }
 
     fn set_lockstep(&self, py: Python<'_>, is_lockstep: bool) -> PyResult<()> {

@@ -170,6 +170,7 @@ struct Inner {
     /// The number of participant ids issued, across all training loops. Shard 0 ignores any id that
     /// is not greater than those that have left.
     participant_ids: AtomicU64,
+    stage: Mutex<downpour_core::protocol::roster::Stage>,
     /// The number of requests about claims so far.
     claim_requests: AtomicU64,
     slots: watch::Sender<clock::ramp::Slots>,
@@ -280,6 +281,7 @@ impl Session {
             group_bytes,
             outgoing: Mutex::default(),
             participant_ids: AtomicU64::new(0),
+            stage: Mutex::default(),
             claim_requests: AtomicU64::new(0),
             slots: watch::Sender::default(),
             progress,

@@ -185,7 +185,7 @@ impl Events {
         downpour_node::trace::flush();
     }
 
-    fn outcome(&self) -> Outcome {
+    pub(crate) fn outcome(&self) -> Outcome {
         if self.0.has_failed.load(Ordering::Relaxed) {
             Outcome::Failed
         } else if self.0.stop.is_cancelled() {

@@ -6,9 +6,10 @@ mod progress;
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_client::{Error as ClientError, PullOptions, Session};
+use downpour_client::{Clock, Error as ClientError, PullOptions, Session};
 use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::OptimizerSpec;
+use downpour_core::protocol::roster::Presence;
 use downpour_data::DataCheck;
 use downpour_proto::v1;
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ use serde::Serialize;
 use crate::asynchrony::{Asynchrony, warn_of_staleness};
 use crate::batch::{Gather, Rows};
 use crate::connection::{Cluster, Connection, InFlight, Network};
-use crate::events::{Events, LoopSettings, LoopStart, MetricEvent};
+use crate::events::{Events, LoopSettings, LoopStart, MetricEvent, Outcome};
 use crate::lifecycle::{
     BestModel, CheckpointId, Checkpointer, JobBuilder, Joined, TemporaryJob, WarmStarter,
 };
@@ -37,6 +38,8 @@ const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same after a stop signal. A loop that takes longer does not hand over its position.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time allowed for telling synchronous rounds that this worker is done.
+const DONE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A handle to a job that this process has joined. It is cheap to clone, and all clones share one
 /// session.
@@ -353,6 +356,12 @@ impl Job {
                     ?timeout,
                     "left the job before the last pushes were acknowledged"
                 ),
+            }
+            if matches!(self.events().outcome(), Outcome::Finished) {
+                // If this fails, the worker counts as one that may be restarted.
+                let mut clocks = Clock::new(self.session());
+                let done = Box::pin(clocks.leave_as(Presence::Done));
+                _ = tokio::time::timeout(DONE_TIMEOUT, done).await;
             }
             Ok::<_, ClientError>(())
         })??;

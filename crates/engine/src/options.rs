@@ -125,7 +125,8 @@ impl JobOptions {
         let membership = match self.workers {
             None | Some(1) => None,
             Some(workers) if worker < workers && workers <= TRACKED_SESSIONS_MAX => {
-                Some(Membership { worker: worker as u32, workers: workers as u32 })
+                let worker = worker as u32;
+                Some(Membership { worker, workers: workers as u32, ..Membership::default() })
             }
             Some(workers) => {
                 let problem = format!(

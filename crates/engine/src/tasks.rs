@@ -7,7 +7,8 @@
 //! A checkpoint captures the task queue before its shard snapshots, so every task recorded as done
 //! is reflected in the rows (8.1). For a checkpoint barrier, the reader stops taking tasks, and the
 //! ones it has taken are trained and recorded before the session reaches the barrier. The rows then
-//! contain nothing else (8.8).
+//! contain nothing else (8.8). Fixed rounds stop between two steps instead, because the members'
+//! tasks do not end together.
 
 mod hold;
 mod known_progress;
@@ -26,6 +27,7 @@ use std::time::Duration;
 use downpour_client::{Coordinators, Error as ClientError, RejectionKind, Session};
 use downpour_core::id::SessionId;
 use downpour_core::protocol::marks::TaskStep;
+use downpour_core::protocol::roster::Stage;
 use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan, UNPUSHED_MAX, task_number};
 use downpour_core::setting::Setting;
 use downpour_data::{Dataset, TaskLayout};
@@ -148,6 +150,7 @@ struct State {
     /// See [`v1::AdvanceTaskQueueResponse`].
     abandoned: u64,
     view_version: u64,
+    stage: Stage,
     /// The queue's layout, which may differ from that of this worker's plan.
     layout: TaskLayout,
     /// When the tasks of the last [`RESERVE_TIME`] were completed.
@@ -271,6 +274,7 @@ impl Tasks {
                  or fails, so take the last step directly after the loop"
             );
         }
+        session.advance_stage(stage_of(&view));
         let leases = TaskLeases::new(&view, &loops.request_seq);
         let layout = layout_of(&view)?;
         let batch_size = read_options.batch_size;
@@ -307,6 +311,7 @@ impl Tasks {
             floor: view.floor,
             abandoned: 0,
             view_version: 0,
+            stage: stage_of(&view),
             ledger: loops.inherit_ledger(view.generation),
             layout,
             completions: VecDeque::new(),
@@ -333,48 +338,35 @@ impl Tasks {
         &self.plan
     }
 
-    /// Asks for the next task, and blocks until the coordinators have answered. Returns `None` if
-    /// no task is available for now, or the loop is closed.
-    pub(crate) fn try_next(&self) -> Option<NextTask> {
-        let mut state = self.state();
-        loop {
-            // A worker that seemed to have no task would leave the first round to the others.
-            if state.closed || (state.suspended && state.has_begun) {
-                return None;
-            }
-            let granted = if state.suspended { Grant::Wait } else { state.leases.take() };
-            match granted {
-                Grant::Task { epoch, position } => {
-                    self.wake_lease_loop.notify_one();
-                    return Some(state.task(epoch, position));
-                }
-                Grant::NoneAvailable | Grant::Finished => return None,
-                Grant::Wait => {}
-            }
-            self.wake_lease_loop.notify_one();
-            state = self.granted.wait(state).unwrap_or_else(PoisonError::into_inner);
-        }
-    }
-
     /// Blocks until this worker gets a task of any epoch. Returns `None` if all tasks are done or
-    /// the loop is closed.
-    pub(crate) fn next(&self) -> Option<NextTask> {
+    /// the loop is closed. Calls `pause` once for each stage in which no task is available.
+    pub(crate) fn next(&self, mut pause: impl FnMut(Stage)) -> Option<NextTask> {
+        let mut paused_in = None;
         let mut state = self.state();
-        state.starved = true;
-        self.record_progress(&mut state, Vec::new());
         loop {
             if state.closed {
                 return None;
             }
             let granted = if state.suspended { Grant::Wait } else { state.leases.take() };
-            match granted {
+            let has_none = match granted {
                 Grant::Task { epoch, position } => {
                     self.wake_lease_loop.notify_one();
                     state.starved = false;
                     return Some(state.task(epoch, position));
                 }
                 Grant::Finished => return None,
-                Grant::NoneAvailable | Grant::Wait => {}
+                Grant::NoneAvailable => true,
+                // A worker that seemed to have no task would leave the first round to the others.
+                Grant::Wait => state.suspended && state.has_begun,
+            };
+            let stage = state.stage;
+            if has_none && paused_in.replace(stage) != Some(stage) {
+                drop(state);
+                pause(stage);
+                state = self.state();
+                state.starved = true;
+                self.record_progress(&mut state, Vec::new());
+                continue;
             }
             self.wake_lease_loop.notify_one();
             state = self.granted.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -525,7 +517,7 @@ impl Tasks {
                 () = self.interrupted(idle) => continue,
             };
             match response {
-                Ok(response) => self.apply_response(&response)?,
+                Ok(response) => self.apply_response(session, &response)?,
                 Err(error @ ClientError::Deadline { .. }) => {
                     tracing::warn!(%error, "task request timed out; continuing with the leased tasks");
                     sleep(REPORT_INTERVAL).await;
@@ -537,7 +529,7 @@ impl Tasks {
         (request.job, request.session) = (session.job().0, session.id().0);
         let coordinators = coordinators.clone().with_deadline(LEAVE_TIMEOUT);
         match coordinators.advance_task_queue(&request).await {
-            Ok(response) => self.apply_response(&response),
+            Ok(response) => self.apply_response(session, &response),
             // All tasks are done, so the final report is not needed.
             Err(ClientError::NotFound { .. }) if self.state().leases.is_finished() => Ok(()),
             Err(error @ ClientError::NotFound { .. }) => Err(error.into()),
@@ -558,9 +550,12 @@ impl Tasks {
             let busy = session.start_work().await?;
             self.set_suspended(false);
             session.wait_for_barrier_request().await;
-            self.set_suspended(true);
-            while !self.state().leases.is_drained() {
-                self.response_received.notified().await;
+            // Rounds would shrink as the members ran out of tasks, one after the other.
+            if !session.state().view.consistency.has_fixed_rounds() {
+                self.set_suspended(true);
+                while !self.state().leases.is_drained() {
+                    self.response_received.notified().await;
+                }
             }
             drop(busy);
             session.resumed().await;
@@ -611,7 +606,11 @@ impl Tasks {
         (request, idle)
     }
 
-    fn apply_response(&self, response: &v1::AdvanceTaskQueueResponse) -> Result<()> {
+    fn apply_response(
+        &self,
+        session: &Session,
+        response: &v1::AdvanceTaskQueueResponse,
+    ) -> Result<()> {
         let mut state = self.state();
         if let Some(view) = &response.task_queue {
             (state.finished_by, state.samples) = (view.finished_by, view.samples);
@@ -622,6 +621,8 @@ impl Tasks {
             state.hold.apply_response(view);
             state.watchdog.apply_response(view);
             state.stream.iter_mut().for_each(|stream| stream.apply_response(response));
+            state.stage = stage_of(view);
+            session.advance_stage(state.stage);
             state.run = view.run;
             state.floor = view.floor;
             state.abandoned = response.abandoned;
@@ -655,6 +656,11 @@ enum Pause {
     Leave,
     /// Send the next request this long after the previous one.
     Until(Duration),
+}
+
+fn stage_of(view: &v1::TaskQueueView) -> Stage {
+    let validations = view.validation.as_ref().map_or(0, |validation| validation.phase / 2);
+    Stage { generation: view.generation, number: view.epoch.saturating_add(validations) }
 }
 
 fn layout_of(view: &v1::TaskQueueView) -> Result<TaskLayout> {

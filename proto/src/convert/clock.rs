@@ -9,7 +9,7 @@ use downpour_core::protocol::clocks::{
 };
 use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_core::protocol::dedup::TRACKED_SESSIONS_MAX;
-use downpour_core::protocol::roster::{Membership, Presence, Roster, Seat};
+use downpour_core::protocol::roster::{Membership, Presence, Roster, Seat, Stage};
 
 use crate::{Invalid, v1};
 
@@ -92,6 +92,7 @@ impl From<RoundEffect> for v1::RoundEffect {
             RoundEffect::Update => Self::Update,
             RoundEffect::Measure => Self::Measure,
             RoundEffect::Overflow => Self::Overflow,
+            RoundEffect::Weigh => Self::Weigh,
             RoundEffect::Wait => Self::Wait,
             RoundEffect::Cancel => Self::Cancel,
         }
@@ -107,6 +108,7 @@ pub fn round_effect(value: i32) -> Result<RoundEffect, Invalid> {
         Ok(v1::RoundEffect::Update) => Ok(RoundEffect::Update),
         Ok(v1::RoundEffect::Measure) => Ok(RoundEffect::Measure),
         Ok(v1::RoundEffect::Overflow) => Ok(RoundEffect::Overflow),
+        Ok(v1::RoundEffect::Weigh) => Ok(RoundEffect::Weigh),
         Ok(v1::RoundEffect::Wait) => Ok(RoundEffect::Wait),
         Ok(v1::RoundEffect::Cancel) => Ok(RoundEffect::Cancel),
         Err(_) => Err(Invalid::new("effect", "is unknown")),
@@ -119,6 +121,8 @@ impl From<Presence> for v1::Presence {
             Presence::Away => Self::Away,
             Presence::Expected => Self::Expected,
             Presence::Finished => Self::Finished,
+            Presence::Waiting => Self::Waiting,
+            Presence::Done => Self::Done,
         }
     }
 }
@@ -132,23 +136,38 @@ pub fn presence(value: i32) -> Result<Presence, Invalid> {
         Ok(v1::Presence::Away) => Ok(Presence::Away),
         Ok(v1::Presence::Expected) => Ok(Presence::Expected),
         Ok(v1::Presence::Finished) => Ok(Presence::Finished),
+        Ok(v1::Presence::Waiting) => Ok(Presence::Waiting),
+        Ok(v1::Presence::Done) => Ok(Presence::Done),
         Err(_) => Err(Invalid::new("presence", "is unknown")),
     }
 }
 
+impl From<Stage> for v1::Stage {
+    fn from(Stage { generation, number }: Stage) -> Self {
+        v1::Stage { generation, number }
+    }
+}
+
+impl From<v1::Stage> for Stage {
+    fn from(v1::Stage { generation, number }: v1::Stage) -> Self {
+        Stage { generation, number }
+    }
+}
+
 impl From<Membership> for v1::Membership {
-    fn from(Membership { worker, workers }: Membership) -> Self {
-        v1::Membership { worker, workers }
+    fn from(Membership { worker, workers, stage }: Membership) -> Self {
+        v1::Membership { worker, workers, stage: Some(stage.into()) }
     }
 }
 
 impl TryFrom<v1::Membership> for Membership {
     type Error = Invalid;
 
-    fn try_from(v1::Membership { worker, workers }: v1::Membership) -> Result<Self, Invalid> {
+    fn try_from(membership: v1::Membership) -> Result<Self, Invalid> {
+        let v1::Membership { worker, workers, stage } = membership;
         check_range("membership.worker", worker.into(), 0, TRACKED_SESSIONS_MAX as u64 - 1)?;
         check_range("membership.workers", workers.into(), 0, TRACKED_SESSIONS_MAX as u64)?;
-        Ok(Membership { worker, workers })
+        Ok(Membership { worker, workers, stage: stage.unwrap_or_default().into() })
     }
 }
 
@@ -162,7 +181,9 @@ fn roster(workers: u32, seats: Vec<v1::Seat>) -> Result<Roster, Invalid> {
         let v1::Seat { worker, session, has_trained, .. } = seat;
         check_range("clock_table.seats.worker", worker.into(), 0, TRACKED_SESSIONS_MAX as u64 - 1)?;
         let presence = presence(seat.presence)?;
-        roster.seats.insert(worker, Seat { session: SessionId(session), presence, has_trained });
+        let session = SessionId(session);
+        let stage = seat.stage.unwrap_or_default().into();
+        roster.seats.insert(worker, Seat { session, presence, has_trained, stage });
     }
     Ok(roster)
 }
@@ -174,7 +195,7 @@ impl From<&Round> for v1::Round {
             number: round.number,
             contributors,
             effect: v1::RoundEffect::from(round.effect).into(),
-            squared_norm_bits: round.squared_norm_bits,
+            measured_bits: round.measured_bits,
         }
     }
 }
@@ -204,7 +225,7 @@ impl TryFrom<v1::Round> for Round {
             number: round.number,
             contributors,
             effect: round_effect(round.effect)?,
-            squared_norm_bits: round.squared_norm_bits,
+            measured_bits: round.measured_bits,
         })
     }
 }
@@ -301,6 +322,7 @@ impl From<&ClockTable> for v1::ClockTable {
                     session: seat.session.0,
                     presence: v1::Presence::from(seat.presence).into(),
                     has_trained: seat.has_trained,
+                    stage: Some(seat.stage.into()),
                 })
                 .collect(),
         }

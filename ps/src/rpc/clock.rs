@@ -106,11 +106,11 @@ impl Clock for Service {
                 Ok((host, hosted, ticket)) => {
                     let settled = hosted.settled(&ticket, || host.lease.contact()).await;
                     let shard = hosted.shard.lock();
-                    settled.map(|()| shard.state().clock_table().last_round().squared_norm_bits)
+                    settled.map(|()| shard.state().clock_table().last_round().measured_bits)
                 }
                 Err(not_served) => Err(not_served),
             };
-            let squared_norm_bits = *ended.as_ref().unwrap_or(&0);
+            let measured_bits = *ended.as_ref().unwrap_or(&0);
             let result = match ended {
                 Ok(_) => RoundResult::Done(true),
                 Err(NotServed::Redirect(redirect)) => RoundResult::Redirect(redirect.into()),
@@ -121,7 +121,7 @@ impl Clock for Service {
             parts.push(v1::RoundPartResponse {
                 shard: part.shard,
                 result: Some(result),
-                squared_norm_bits,
+                measured_bits,
             });
         }
         Ok(Response::new(v1::EndRoundResponse { parts }))
@@ -275,6 +275,7 @@ fn grant(standing: ClockStatus) -> v1::StepGrant {
         consistency,
         may_leave,
         effect,
+        done_workers,
         ..
     } = standing;
     v1::StepGrant {
@@ -286,6 +287,7 @@ fn grant(standing: ClockStatus) -> v1::StepGrant {
         consistency: Some((&consistency).into()),
         may_leave,
         effect: v1::RoundEffect::from(effect).into(),
+        done_workers,
         ..Default::default()
     }
 }

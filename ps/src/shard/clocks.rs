@@ -72,8 +72,10 @@ pub struct ClockStatus {
     pub counted: u64,
     /// The effect of that round, unless the session has contributed to a later one.
     pub effect: RoundEffect,
-    /// True if the session may not enter before the other members have finished their loops.
+    /// True if the session may not enter yet.
     pub is_queued: bool,
+    /// The workers that are done, until a round has counted the session.
+    pub done_workers: Vec<u32>,
     /// The last closed round.
     pub last_round: Round,
     /// The consistency modes of the session's next step.
@@ -111,7 +113,14 @@ impl Shard {
         let ClockReport { clock, leaves, participant_id, membership, .. } = report;
         let vote = report.contributes.then_some(report.vote);
         if leaves {
-            if clock_table.accepts_leave(session, participant_id) {
+            // A member that goes on waiting in a later stage repeats the ID that it has left with.
+            let waits_on = |membership: Membership| {
+                report.presence == Presence::Waiting
+                    && clock_table.roster().waits_before(session, membership.stage)
+            };
+            if clock_table.accepts_leave(session, participant_id)
+                || membership.is_some_and(waits_on)
+            {
                 let seat = membership.map(|membership| (membership, report.presence));
                 self.append(Body::Leave(session, participant_id, seat));
             }
@@ -209,7 +218,8 @@ impl Shard {
             min_clock: clock_table.min_clock(),
             counted: participant.counted,
             effect: participant.effect,
-            is_queued: clock_table.roster().has_finished(session),
+            is_queued: clock_table.is_queued(session),
+            done_workers: clock_table.roster().done_before(session),
             last_round: clock_table.last_round().clone(),
             may_leave: is_async(consistency)
                 && later.map(|mode_change| &mode_change.consistency).all(is_async),

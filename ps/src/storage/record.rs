@@ -653,7 +653,10 @@ mod tests {
             Body::Leave(
                 SessionId(4),
                 2,
-                Some((Membership { worker: 1, workers: 2 }, Presence::Finished)),
+                Some((
+                    Membership { worker: 1, workers: 2, ..Membership::default() },
+                    Presence::Finished,
+                )),
             ),
             Body::ModeChange(ModeChange { since: 4, consistency }),
             Body::EndRound(EndRound { round, steps }),

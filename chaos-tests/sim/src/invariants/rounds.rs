@@ -117,7 +117,9 @@ impl<'a> Run<'a> {
                 let chosen = Some(rng.below(3) as usize).filter(|at| has_batch[*at]);
                 let event = rng.below(5);
                 let overflows = chosen.filter(|_| event == 0);
-                let dies = chosen.filter(|at| event == 1 && *at > 0 && dead.is_none());
+                // Rounds would wait for a worker that dies before any other has come.
+                let may_die = dead.is_none() && !run.steps.is_empty();
+                let dies = chosen.filter(|at| event == 1 && *at > 0 && may_die);
                 dead = dead.or(dies);
                 run.steps.push(Step { has_batch, measures: rng.below(3) == 0, overflows, dies });
             }
@@ -167,7 +169,8 @@ impl<'a> Run<'a> {
     async fn work(&self, worker: usize) -> Result<()> {
         let mut rng = self.rng(2 + worker as u64);
         sleep(rng.millis(0, 2000)).await;
-        let membership = Some(Membership { worker: worker as u32, workers: SHARES.len() as u32 });
+        let workers = SHARES.len() as u32;
+        let membership = Some(Membership { worker: worker as u32, workers, ..Default::default() });
         let options = SessionOptions {
             rounds: RoundOptions { membership, ..RoundOptions::default() },
             ..SessionOptions::worker(format!("worker-{worker}"))
@@ -212,18 +215,18 @@ impl<'a> Run<'a> {
             clock.leave_as(Presence::Finished).await?;
             sleep(rng.millis(0, 800)).await;
         }
-        Ok(())
+        Ok(Clock::new(session).leave_as(Presence::Done).await?)
     }
 
     async fn check_end(&self, index: u64, end: &RoundEnd, vote: RoundEffect) -> Result<()> {
         let step = self.steps[index as usize];
         let effect = if step.overflows.is_some() { RoundEffect::Overflow } else { vote };
         let squared_norm = STEP_KEYS as f64 * f64::from(step.mean(None)).powi(2);
-        let has_norm = effect != RoundEffect::Measure || end.squared_norm == squared_norm;
+        let has_norm = effect != RoundEffect::Measure || end.measured == squared_norm;
         if end.effect == effect && has_norm {
             return Ok(());
         }
-        let found = (end.effect, end.squared_norm);
+        let found = (end.effect, end.measured);
         self.fail(format!("step {index} ends with {found:?}, not {:?}", (effect, squared_norm)))
             .await
     }
@@ -260,7 +263,7 @@ struct Share<'a> {
 
 impl Share<'_> {
     async fn end_round(&self, clock: &mut Clock, vote: RoundEffect) -> Result<RoundEnd, Error> {
-        Box::pin(clock.end_round(vote, true, |round, _| self.push(round))).await
+        Box::pin(clock.end_round(vote, |round, _| self.push(round))).await
     }
 
     async fn push(&self, round: Option<StepRound>) -> Result<PushOutcome, Error> {

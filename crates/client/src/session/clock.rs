@@ -14,7 +14,7 @@ use downpour_core::cluster::view::JobView;
 use downpour_core::id::{PrimaryEpoch, ServerRef, ShardId};
 use downpour_core::protocol::clocks::{CLOCK_SHARD, RoundEffect};
 use downpour_core::protocol::consistency::{Consistency, Mode};
-use downpour_core::protocol::roster::{Membership, Presence};
+use downpour_core::protocol::roster::{Membership, Presence, Stage};
 use downpour_proto::access::Role;
 use downpour_proto::transport::grpc;
 use downpour_proto::v1::advance_response::Result as AdvanceResult;
@@ -33,7 +33,7 @@ use crate::control::watch::JobWatch;
 use crate::error::retry_reason;
 use crate::push::context::StepRound;
 use crate::{Error, Session};
-use round::Patience;
+use round::{Patience, Warnings};
 
 /// The duration of one long poll while waiting for other workers.
 const WAIT_MS: u32 = 5_000;
@@ -58,16 +58,18 @@ pub struct Clock {
     participant: Option<Participant>,
     /// The last round whose end was announced to all shards.
     announced_round: u64,
-    /// The squared norm that this round has measured, summed over the shards.
-    squared_norm: f64,
+    /// The effect of that round, and what it has measured, summed over the shards.
+    announced_effect: RoundEffect,
+    measured: f64,
     /// The latest response to [`Clock::start_step`], until this worker leaves.
     granted: Option<StepInfo>,
     /// The worker's seat. A loop that starts in another mode than fixed rounds does not ask for the
     /// other workers, because some may have left for good by the time that the mode changes.
     membership: Option<Membership>,
     /// What the worker has left its seat with, unless it has started a step since.
-    left: Option<Presence>,
+    left: Option<Participant>,
     waited: Duration,
+    warnings: Warnings,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -90,6 +92,8 @@ struct Participant {
     vote: RoundEffect,
     /// Whether rounds go on waiting for a worker that is leaving.
     presence: Presence,
+    /// The stage that it leaves in.
+    stage: Stage,
 }
 
 impl Participant {
@@ -194,11 +198,13 @@ impl Clock {
             servers: HashMap::new(),
             participant: None,
             announced_round: 0,
-            squared_norm: 0.0,
+            announced_effect: RoundEffect::Update,
+            measured: 0.0,
             granted: None,
             membership,
             left: None,
             waited: Duration::ZERO,
+            warnings: Warnings::default(),
         }
     }
 
@@ -289,13 +295,15 @@ impl Clock {
             // If some shards cannot confirm the round with shard 0, query shard 0 again: it may
             // have been rolled back to before this round.
             if let Some(others) = self.announce_round_end(number, &mut retrier).await? {
-                let own = grant.last_round.as_ref().map_or(0, |round| round.squared_norm_bits);
-                self.squared_norm = f64::from_bits(own) + others;
+                let round = grant.last_round.clone().unwrap_or_default();
+                self.announced_effect = convert::clock::round_effect(round.effect)?;
+                self.measured = f64::from_bits(round.measured_bits) + others;
                 self.announced_round = number;
                 break (grant, consistency);
             }
         };
         self.waited += started.elapsed();
+        self.warnings.report_done(&grant.done_workers);
         let counted =
             participant.contributed.map(|round| grant.counted == round && !participant.late);
         self.participant = Some(Participant {
@@ -323,7 +331,7 @@ impl Clock {
     /// # Errors
     /// See [`Clock::start_step`].
     pub async fn leave(&mut self) -> Result<(), Error> {
-        if self.participant.is_none() {
+        if self.participant.is_none() && !self.is_waiting() {
             return Ok(());
         }
         self.leave_as(Presence::Away).await
@@ -335,24 +343,43 @@ impl Clock {
     /// # Errors
     /// See [`Clock::start_step`].
     pub async fn leave_as(&mut self, presence: Presence) -> Result<(), Error> {
+        self.leave_in(self.session.stage(), presence).await
+    }
+
+    /// Leaves the clock table, because the worker has no batch in `stage`. The fixed rounds of a
+    /// later stage wait until it starts a step, or calls this method again.
+    ///
+    /// # Errors
+    /// See [`Clock::start_step`].
+    pub async fn wait_in(&mut self, stage: Stage) -> Result<(), Error> {
+        self.leave_in(stage, Presence::Waiting).await
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.left.is_some_and(|left| left.presence == Presence::Waiting)
+    }
+
+    async fn leave_in(&mut self, stage: Stage, presence: Presence) -> Result<(), Error> {
         // Otherwise the shards would add the worker's next contribution to the one that they have.
         if self.has_fixed_rounds() && self.awaits_round() {
             self.set_vote(RoundEffect::Cancel);
             self.advance().await?;
         }
         self.granted = None;
-        let has_news =
-            self.membership.is_some() && self.has_fixed_rounds() && self.left != Some(presence);
+        let is_known =
+            self.left.is_some_and(|left| (left.presence, left.stage) == (presence, stage));
+        let has_news = self.membership.is_some() && self.has_fixed_rounds() && !is_known;
         if self.participant.is_none() && !has_news {
             return Ok(());
         }
         let new = || Participant::for_next_step(None, self.session.participant_ids());
-        let participant = self.participant.unwrap_or_else(new);
+        // A new id would also remove a loop that the program runs while this one waits.
+        let waiting = self.left.filter(|_| self.is_waiting() && presence == Presence::Waiting);
+        let participant = self.participant.or(waiting).unwrap_or_else(new);
         // Set this first, in case the future is dropped before the response arrives.
-        self.participant = Some(Participant { leaving: true, presence, ..participant });
+        self.participant = Some(Participant { leaving: true, presence, stage, ..participant });
         self.advance().await?;
-        self.participant = None;
-        self.left = Some(presence);
+        self.left = self.participant.take();
         Ok(())
     }
 
@@ -361,6 +388,8 @@ impl Clock {
         let participant = self.participant.unwrap_or_default();
         let mut retrier = Retrier::new(&self.session, "advance the clock");
         let cancels = participant.vote == RoundEffect::Cancel;
+        let stage = if participant.leaving { participant.stage } else { self.session.stage() };
+        let membership = self.membership.map(|own| Membership { stage, ..own });
         let round_timeout = self.session.0.options.rounds.timeout;
         let wait_ms = round_timeout.as_millis().clamp(100, WAIT_MS.into()) as u32;
         loop {
@@ -380,7 +409,7 @@ impl Clock {
                         wait_ms,
                         participant_id: participant.id,
                         vote: v1::RoundEffect::from(participant.vote).into(),
-                        membership: self.membership.map(Into::into),
+                        membership: membership.map(Into::into),
                         presence: v1::Presence::from(participant.presence).into(),
                     };
                     let within = ATTEMPT_TIMEOUT + Duration::from_millis(WAIT_MS.into());
@@ -415,15 +444,15 @@ impl Clock {
         }
     }
 
-    /// Announces the end of a round to every shard except shard 0. Returns the sum of their
-    /// squared norms, or `None` if some have not accepted it after several attempts.
+    /// Announces the end of a round to every shard except shard 0. Returns the sum of what they
+    /// have measured, or `None` if some have not accepted it after several attempts.
     async fn announce_round_end(
         &mut self,
         number: u64,
         retrier: &mut Retrier,
     ) -> Result<Option<f64>, Error> {
         // All members must add these in the same order.
-        let mut squared_norms = BTreeMap::new();
+        let mut measured = BTreeMap::new();
         let shards = (0..self.session.state().view.spec.shards).map(ShardId);
         let mut left: BTreeSet<ShardId> = shards.filter(|shard| *shard != CLOCK_SHARD).collect();
         for _ in 0..ATTEMPTS_BEFORE_REFRESH {
@@ -457,8 +486,7 @@ impl Clock {
                             match self.parse_round_end(&part) {
                                 Ok(()) => {
                                     left.remove(&ShardId(part.shard));
-                                    squared_norms
-                                        .insert(part.shard, f64::from_bits(part.squared_norm_bits));
+                                    measured.insert(part.shard, f64::from_bits(part.measured_bits));
                                 }
                                 Err(failed) => last = failed,
                             }
@@ -468,7 +496,7 @@ impl Clock {
                 }
             }
             if left.is_empty() {
-                return Ok(Some(squared_norms.values().sum()));
+                return Ok(Some(measured.values().sum()));
             }
             retrier.wait(self.session.watched(), last).await?;
         }

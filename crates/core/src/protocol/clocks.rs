@@ -58,6 +58,9 @@ pub enum RoundEffect {
     Measure,
     /// The optimizers skip the step, because the gradient of a member is not finite.
     Overflow,
+    /// Shard 0 computes the mean of the members' sample weights, and nothing changes. Other votes
+    /// are not counted.
+    Weigh,
     /// Nothing changes. Those that voted for it learn that all members have come to their vote, and
     /// so have pulled the result of the last round. Other votes are not counted.
     Wait,
@@ -83,9 +86,9 @@ pub struct Round {
     pub contributors: BTreeSet<SessionId>,
     /// What the round has done.
     pub effect: RoundEffect,
-    /// The bits of an `f64`: the squared norm that the round has measured on this shard. A canceled
-    /// round keeps that of the previous one, which a slow member may not have read yet.
-    pub squared_norm_bits: u64,
+    /// The bits of an `f64`: the squared norm or the mean weight that the round has found on this
+    /// shard. A canceled round keeps the previous value, which a slow member may not have read yet.
+    pub measured_bits: u64,
 }
 
 impl Round {
@@ -221,6 +224,22 @@ impl ClockTable {
         (self.absent().collect(), slow.map(|(session, _)| *session).collect())
     }
 
+    /// Returns true if the session may not enter yet. Either the other members have not finished
+    /// their loops, or they are between a measurement and the update that uses it.
+    #[must_use]
+    pub fn is_queued(&self, session: SessionId) -> bool {
+        if self.participants.contains_key(&session) {
+            return false;
+        }
+        let Round { effect, contributors, .. } = &self.last;
+        let is_amid_step = matches!(effect, RoundEffect::Measure | RoundEffect::Weigh)
+            && !contributors.contains(&session)
+            && contributors.iter().any(|member| self.participants.contains_key(member))
+            // The update would otherwise wait for a member that may not enter.
+            && self.absent().next().is_none();
+        is_amid_step || self.roster.has_finished(session)
+    }
+
     /// Returns true if the session is or was a participant, which proves that it exists.
     #[must_use]
     pub fn is_known(&self, session: SessionId) -> bool {
@@ -314,7 +333,7 @@ impl ClockTable {
         membership: Option<Membership>,
     ) -> Option<Participant> {
         let known = self.participants.get(&session);
-        if known.is_none() && self.roster.has_finished(session) {
+        if known.is_none() && self.is_queued(session) {
             return None;
         }
         let effect = vote.unwrap_or_default();
@@ -411,7 +430,7 @@ impl ClockTable {
         let effect = voters.clone().map(|(_, voter)| voter.effect).max().unwrap_or_default();
         let counted = voters.filter(|(_, voter)| match effect {
             RoundEffect::Update | RoundEffect::Overflow => true,
-            RoundEffect::Measure | RoundEffect::Wait => voter.effect == effect,
+            RoundEffect::Measure | RoundEffect::Weigh | RoundEffect::Wait => voter.effect == effect,
             RoundEffect::Cancel => false,
         });
         let contributors = counted.map(|(session, _)| *session).collect();

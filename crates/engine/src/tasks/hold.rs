@@ -8,6 +8,7 @@ use std::sync::PoisonError;
 use std::time::Instant;
 
 use downpour_core::hash::mix64;
+use downpour_core::protocol::roster::Stage;
 use downpour_proto::v1;
 
 use super::{TaskRows, Tasks};
@@ -126,15 +127,17 @@ impl Hold {
 }
 
 impl Tasks {
-    /// Blocks the reader while the queue is held, and calls `pause` before it waits. Returns false
-    /// if the batch must not be trained because the loop has ended.
-    pub(crate) fn admit_batch(&self, batch: TaskRows, pause: impl FnOnce()) -> bool {
+    /// Blocks the reader while the queue is held, and calls `pause` once for each stage in which it
+    /// waits. Returns false if the batch must not be trained because the loop has ended.
+    pub(crate) fn admit_batch(&self, batch: TaskRows, mut pause: impl FnMut(Stage)) -> bool {
         let mut state = self.state();
-        if state.hold.blocks() {
+        while state.hold.blocks() && !state.closed {
+            let stage = state.stage;
             drop(state);
-            pause();
-            let waiting =
-                self.granted.wait_while(self.state(), |state| state.hold.blocks() && !state.closed);
+            pause(stage);
+            let waiting = self.granted.wait_while(self.state(), |state| {
+                state.hold.blocks() && !state.closed && state.stage == stage
+            });
             state = waiting.unwrap_or_else(PoisonError::into_inner);
         }
         let has_stalled = state.watchdog.outcome().is_err();

@@ -12,6 +12,8 @@ pub(crate) struct KnownProgress {
     unpushed: JobProgress,
     /// The divisor of the latest of those weights.
     divisor: Option<f64>,
+    /// The mean weight that the members of a fixed round have found before the job had one.
+    first_mean: Option<f64>,
     manual_step: Weak<()>,
     /// Whether the round of the last push was skipped, because another member overflowed.
     has_overflowed: bool,
@@ -46,20 +48,33 @@ impl KnownProgress {
         }
     }
 
-    /// Counts sample weights for the next push, and returns their divisor.
+    /// Counts sample weights for the next push.
+    pub(crate) fn add_weights(&mut self, weights: &[f32]) {
+        self.unpushed = self.unpushed.plus(JobProgress::of_weights(weights));
+    }
+
+    /// Returns this worker's weights, if the members of a round have no common mean yet.
+    pub(crate) fn weights_to_share(&self) -> Option<JobProgress> {
+        self.job.mean_weight().or(self.first_mean).is_none().then_some(self.unpushed)
+    }
+
+    pub(crate) fn set_first_mean(&mut self, mean: Option<f64>) {
+        self.first_mean = mean;
+    }
+
+    /// Returns the divisor of the latest weights.
     ///
     /// The members of a round do not know each other's weights, so they use only earlier rounds.
-    pub(crate) fn add_weights(&mut self, weights: &[f32], is_in_round: bool) -> f64 {
-        self.unpushed = self.unpushed.plus(JobProgress::of_weights(weights));
+    pub(crate) fn choose_divisor(&mut self, is_in_round: bool) -> f64 {
         let mean = if is_in_round {
-            self.job.mean_weight().or_else(|| self.unpushed.mean_weight())
+            self.job.mean_weight().or(self.first_mean).or_else(|| self.unpushed.mean_weight())
         } else {
             self.job.plus(self.unpushed).mean_weight()
         };
         *self.divisor.insert(mean.unwrap_or(1.0))
     }
 
-    /// Returns the last result of [`KnownProgress::add_weights`] since the last push.
+    /// Returns the last result of [`KnownProgress::choose_divisor`] since the last push.
     pub(crate) fn divisor(&self) -> Option<f64> {
         self.divisor
     }
@@ -105,13 +120,21 @@ mod tests {
         assert_eq!(known.job().samples, 12);
     }
 
+    fn divisor(known: &mut KnownProgress, weight: f32, is_in_round: bool) -> f64 {
+        known.add_weights(&[weight]);
+        known.choose_divisor(is_in_round)
+    }
+
     #[test]
     fn a_round_divides_by_the_weights_of_earlier_rounds() {
         let mut known = KnownProgress::default();
-        assert_eq!(known.add_weights(&[0.0], true), 1.0);
-        assert_eq!(known.add_weights(&[4.0], true), 2.0);
+        assert_eq!(divisor(&mut known, 0.0, true), 1.0);
+        assert_eq!(known.weights_to_share(), Some(JobProgress::of_weights(&[0.0])));
+        known.set_first_mean(Some(3.0));
+        assert_eq!(known.weights_to_share(), None);
+        assert_eq!(divisor(&mut known, 4.0, true), 3.0);
         assert_eq!(known.push(2, false).weight, 4.0);
-        assert_eq!(known.add_weights(&[8.0], true), 2.0);
-        assert_eq!(known.add_weights(&[8.0], false), 5.0);
+        assert_eq!(divisor(&mut known, 8.0, true), 2.0);
+        assert_eq!(divisor(&mut known, 8.0, false), 5.0);
     }
 }

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use downpour_client::{Clock, DenseCache, PullOptions, PullPosition, Ramp, Slot, StepInfo};
 use downpour_core::id::VariableId;
+use downpour_core::protocol::progress::JobProgress;
 use downpour_core::protocol::roster::Presence;
 use downpour_features::Encoded;
 use downpour_node::trace::Span;
@@ -269,6 +270,11 @@ impl ManualLoop {
     /// See [`StepState::wait_for_members`](super::StepState::wait_for_members).
     pub(super) fn wait_for_members(&mut self) -> Result<()> {
         self.run(async |this| this.member().wait_for_members().await)
+    }
+
+    /// Returns the mean of the sample weights of all members of the current fixed round.
+    pub(super) fn weigh(&mut self, weights: JobProgress) -> Result<Option<f64>> {
+        self.run(async |this| this.member().weigh(weights).await)
     }
 
     fn member(&mut self) -> Member<'_> {

@@ -26,8 +26,8 @@
 //!
 //! A checkpoint barrier contains only complete steps: no new step starts, and the session reaches
 //! the barrier once none is open. With a task queue it contains only complete tasks, which
-//! `job::tasks` ensures. Otherwise a fixed round stops at its push, because a member that started
-//! no step might keep the others from finishing theirs.
+//! `job::tasks` ensures. A fixed round instead stops at its push, because a member that started no
+//! step might keep the others from finishing theirs.
 
 mod scheduler;
 
@@ -45,7 +45,7 @@ use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::PushRate;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_core::protocol::progress::JobProgress;
-use downpour_core::protocol::roster::Presence;
+use downpour_core::protocol::roster::{Presence, Stage};
 use downpour_node::trace::Span;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
@@ -137,6 +137,8 @@ pub(crate) enum Command {
     },
     /// Finds the norm of the mean gradient of a fixed round. The step stays open.
     Measure(Box<Push>, oneshot::Sender<Result<f64>>),
+    /// Finds the mean of the sample weights that the members of a fixed round have.
+    Weigh(JobProgress, oneshot::Sender<Result<Option<f64>>>),
     /// Makes all members of a fixed round skip their steps. This one stays open, and its buffers
     /// are merged.
     ReportOverflow(Box<Push>, oneshot::Sender<Result<()>>),
@@ -298,6 +300,7 @@ impl TrainPipeline {
         // A program that only looks at its first batch has not finished a pass over its data.
         let mut has_made_a_pass = false;
         let mut waited_before_step = Duration::ZERO;
+        let mut paused_in = Stage::default();
         loop {
             let depth = *self.depth.borrow_and_update();
             ramp.iter_mut().for_each(|ramp| ramp.set_depth(depth as u32));
@@ -339,7 +342,11 @@ impl TrainPipeline {
             if plan.idle && !ignores_clocks && (plan.starved || !is_fixed) {
                 // Leave the clock table while waiting for other workers or the operator. If they
                 // waited for this worker in turn, the epoch or the job would never end.
-                clocks.leave_as(Presence::Away).await?;
+                if plan.starved {
+                    clocks.wait_in(paused_in).await?;
+                } else {
+                    clocks.leave_as(Presence::Away).await?;
+                }
             }
             if plan.idle {
                 busy = None;
@@ -378,7 +385,10 @@ impl TrainPipeline {
                         read_delay = prepared.read.end.duration_since(since).unwrap_or_default();
                         scheduler.on_batch(prepared);
                     }
-                    Some(ReaderEvent::Pause) => scheduler.on_pause(),
+                    Some(ReaderEvent::Pause(stage)) => {
+                        paused_in = stage;
+                        scheduler.on_pause();
+                    }
                     None => {
                         has_made_a_pass = true;
                         scheduler.on_end();
@@ -420,6 +430,11 @@ impl TrainPipeline {
                         let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
                         let norm = Box::pin(member.measure(&gradients)).await;
                         _ = reply.send(with_session_error(&self.session, norm).await);
+                    }
+                    Some(Command::Weigh(weights, reply)) => {
+                        let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
+                        let mean = Box::pin(member.weigh(weights)).await;
+                        _ = reply.send(with_session_error(&self.session, mean).await);
                     }
                     Some(Command::ReportOverflow(buffers, reply)) => {
                         has_made_a_pass = true;

@@ -12,6 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use downpour_core::protocol::roster::Stage;
 use downpour_data::{DataCheck, Dataset, EpochOptions, SplitOrder, TaskReader, read_epoch};
 use downpour_features::{Encoded, Schema};
 use tokio::sync::mpsc;
@@ -37,8 +38,8 @@ const NICE: u8 = 5;
 pub(crate) enum ReaderEvent {
     /// A batch of rows.
     Batch(PreparedBatch),
-    /// No more batches follow until outstanding steps finish.
-    Pause,
+    /// No more batches follow in this stage until outstanding steps finish.
+    Pause(Stage),
 }
 
 /// The rows that a reader is responsible for.
@@ -160,7 +161,7 @@ impl Reader {
         mut marks: KnownMarks,
         known: &mut KnownInputs,
     ) -> std::result::Result<(), ReaderExit> {
-        let mut next = self.next_task(shared)?;
+        let mut next = self.next_task(shared);
         while let Some(first @ NextTask { layout, .. }) = next {
             let (epoch, _) = first.origin();
             let schema = Schema::clone(&known.schema);
@@ -170,21 +171,28 @@ impl Reader {
                 .watched_by(Some(known.watcher.clone()));
             while let Some(task) = next.filter(|task| reader.reads(task.layout, task.origin().0)) {
                 self.read_task(&mut reader, &order, task, &mut marks, shared, known)?;
-                next = self.next_task(shared)?;
+                next = self.next_task(shared);
             }
         }
         Ok(())
     }
 
     /// Returns the next task, and tells the pipeline if it has to wait for one.
-    fn next_task(&self, shared: &Tasks) -> std::result::Result<Option<NextTask>, ReaderExit> {
-        let mut next = shared.try_next();
-        if next.is_none() {
-            self.send(ReaderEvent::Pause)?;
-            next = shared.next();
+    fn next_task(&self, shared: &Tasks) -> Option<NextTask> {
+        let mut has_paused = false;
+        let next = shared.next(|stage| {
+            has_paused = true;
+            self.pause(stage);
+        });
+        if has_paused {
             self.started.set(SystemTime::now());
         }
-        Ok(next)
+        next
+    }
+
+    fn pause(&self, stage: Stage) {
+        // If the receiver is gone, the loop closes its tasks, and the next send fails as well.
+        _ = self.send(ReaderEvent::Pause(stage));
     }
 
     /// Waits until `batch` may be trained, and returns its place.
@@ -196,8 +204,7 @@ impl Reader {
     ) -> std::result::Result<Option<BatchPlace>, ReaderExit> {
         let place = shared.step_of(&batch).map(|step| marks.place_of(step));
         batch.is_applied = place.as_ref().is_some_and(|place| place.is_applied);
-        // If the receiver is gone, the next send fails as well.
-        let is_admitted = shared.admit_batch(batch, || _ = self.send(ReaderEvent::Pause));
+        let is_admitted = shared.admit_batch(batch, |stage| self.pause(stage));
         if is_admitted { Ok(place) } else { Err(ReaderExit::LoopEnded) }
     }
 

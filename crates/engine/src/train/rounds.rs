@@ -1,11 +1,13 @@
 //! What the members of a round without backup workers decide together: the norm of their mean
-//! gradient, and whether a step has overflowed (docs/internals/protocol.md 7.19).
+//! gradient, their first divisor, and whether a step has overflowed
+//! (docs/internals/protocol.md 7.19).
 
 use std::sync::Arc;
 
-use downpour_client::{Clock, PullPosition, PushOutcome, Session, StepRound};
+use downpour_client::{Clock, PullPosition, PushOutcome, RoundEnd, Session, StepRound};
 use downpour_core::id::VariableId;
 use downpour_core::protocol::clocks::RoundEffect;
+use downpour_core::protocol::progress::JobProgress;
 use downpour_node::trace::Span;
 use parking_lot::Mutex;
 
@@ -19,7 +21,7 @@ use crate::{Error, Result};
 pub(super) struct Member<'a> {
     pub(super) clocks: &'a mut Clock,
     pub(super) session: &'a Session,
-    /// Whether the loop trains tasks. A checkpoint barrier then waits for those, not for rounds.
+    /// Whether the loop trains tasks.
     pub(super) has_tasks: bool,
 }
 
@@ -39,8 +41,7 @@ impl Member<'_> {
             let ticket = push.send(session, round, is_marked, pulled.clone(), span).await?;
             Ok::<_, Error>(ticket.await?.applied_to_known_keys()?)
         };
-        let end =
-            Box::pin(self.clocks.end_round(RoundEffect::Update, !self.has_tasks, send)).await?;
+        let end = Box::pin(self.clocks.end_round(RoundEffect::Update, send)).await?;
         if end.effect == RoundEffect::Overflow {
             progress.lock().retract(push.trained.unwrap_or_default(), self.has_tasks);
         }
@@ -48,38 +49,43 @@ impl Member<'_> {
     }
 
     /// Returns the L2 norm of the members' mean gradient, or infinity if that of any member is not
-    /// finite. Variables outside the round count with this worker's `gradients`.
+    /// finite.
     pub(super) async fn measure(self, gradients: &Push) -> Result<f64> {
-        let session = self.session;
-        let round = self.clocks.start_step().await?.round(&session.state().view);
-        let is_shared =
-            |id: VariableId| round.as_ref().is_some_and(|own| own.variables.contains(&id));
-        let rows = gradients.rows.iter().map(|(id, _, values)| (*id, values));
-        let dense = gradients.dense.iter().map(|(id, values)| (*id, values));
-        let mut shared = GradientStats::default();
-        let mut own = GradientStats::default();
-        let mut not_finite = 0;
-        for (id, values) in rows.chain(dense) {
-            not_finite += if is_shared(id) { shared.add(values) } else { own.add(values) };
-        }
-        if not_finite > 0 {
+        let (own_norm, is_finite) = gradients.checked_norm();
+        if !is_finite {
             return self.report_overflow(&Push::default()).await.map(|()| f64::INFINITY);
         }
+        let end = self.probe(RoundEffect::Measure, gradients).await?;
+        Ok(match end.effect {
+            RoundEffect::Measure => end.measured.sqrt(),
+            RoundEffect::Overflow => f64::INFINITY,
+            RoundEffect::Update | RoundEffect::Weigh | RoundEffect::Wait | RoundEffect::Cancel => {
+                own_norm
+            }
+        })
+    }
+
+    /// Returns the mean of the members' sample weights, or `None` if none is above 0.
+    pub(super) async fn weigh(self, weights: JobProgress) -> Result<Option<f64>> {
+        let push = Push { trained: Some(weights), ..Push::default() };
+        let end = self.probe(RoundEffect::Weigh, &push).await?;
+        Ok((end.effect == RoundEffect::Weigh && end.measured > 0.0).then_some(end.measured))
+    }
+
+    /// Sends `push` to a round that changes nothing. Even the variables that are not synchronous
+    /// take part, so that all members get the same result.
+    async fn probe(self, vote: RoundEffect, push: &Push) -> Result<RoundEnd> {
+        let session = self.session;
         let send = |round: Option<StepRound>, _: bool| async move {
+            let tables = push.rows.iter().map(|(id, ..)| *id);
+            let variables = Arc::new(tables.chain(push.dense.iter().map(|(id, _)| *id)).collect());
+            let round = round.map(|round| StepRound { variables, ..round });
             let span = Span::default();
-            // Like a repeat, this leaves out the variables that would be updated at once.
-            let round = (round.as_ref(), true);
-            let ticket = gradients.send(session, round, false, Arc::default(), &span).await?;
+            let round = (round.as_ref(), false);
+            let ticket = push.send(session, round, false, Arc::default(), &span).await?;
             Ok::<_, Error>(ticket.await?.applied_to_known_keys()?)
         };
-        let end =
-            Box::pin(self.clocks.end_round(RoundEffect::Measure, !self.has_tasks, send)).await?;
-        let squares = match end.effect {
-            RoundEffect::Measure => end.squared_norm,
-            RoundEffect::Overflow => f64::INFINITY,
-            RoundEffect::Update | RoundEffect::Wait | RoundEffect::Cancel => shared.squares(),
-        };
-        Ok((squares + own.squares()).sqrt())
+        Box::pin(self.clocks.end_round(vote, send)).await
     }
 
     /// Makes all members skip the current step, and waits for the round, which merges `buffers`.
@@ -94,16 +100,34 @@ impl Member<'_> {
             let ticket = buffers.send(session, round, false, Arc::default(), &span).await?;
             Ok::<_, Error>(ticket.await?.applied_to_known_keys()?)
         };
-        Box::pin(self.clocks.end_round(RoundEffect::Overflow, !self.has_tasks, send)).await?;
+        Box::pin(self.clocks.end_round(RoundEffect::Overflow, send)).await?;
         Ok(())
     }
 
     /// Waits until every member has come to its next vote.
     pub(super) async fn wait_for_members(self) -> Result<()> {
         let send = |_: Option<StepRound>, _: bool| async { Ok::<_, Error>(PushOutcome::default()) };
-        Box::pin(self.clocks.end_round(RoundEffect::Wait, !self.has_tasks, send)).await?;
+        Box::pin(self.clocks.end_round(RoundEffect::Wait, send)).await?;
         Ok(())
     }
+}
+
+/// Counts sample weights for the next push, and returns their divisor. `weigh` asks the members of
+/// a fixed round for their mean, and is called only while the job has none.
+pub(super) fn divisor(
+    session: &Session,
+    known: &Mutex<KnownProgress>,
+    weights: &[f32],
+    weigh: impl FnOnce(JobProgress) -> Result<Option<f64>>,
+) -> Result<f64> {
+    known.lock().add_weights(weights);
+    let own = known.lock().weights_to_share();
+    if let Some(own) = own {
+        let mean = weigh(own)?;
+        known.lock().set_first_mean(mean);
+    }
+    let is_in_round = session.state().view.consistency.backup_workers().is_some();
+    Ok(known.lock().choose_divisor(is_in_round))
 }
 
 impl Push {
@@ -127,11 +151,17 @@ impl Push {
 
     /// Returns the L2 norm of all gradients.
     pub(super) fn norm(&self) -> f64 {
+        self.checked_norm().0
+    }
+
+    /// Returns the L2 norm of all gradients, and whether they are finite.
+    fn checked_norm(&self) -> (f64, bool) {
         let mut stats = GradientStats::default();
+        let mut is_finite = true;
         let rows = self.rows.iter().map(|(_, _, values)| values);
         for values in rows.chain(self.dense.iter().map(|(_, values)| values)) {
-            stats.add(values);
+            is_finite &= stats.add(values) == 0;
         }
-        stats.squares().sqrt()
+        (stats.squares().sqrt(), is_finite)
     }
 }

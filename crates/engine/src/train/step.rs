@@ -23,6 +23,7 @@ use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
 use super::pulled_rows::PulledRows;
 use super::replay::PushReplayer;
+use super::rounds::divisor;
 use super::{OnNonFinite, STOP_GRACE};
 use crate::asynchrony::Asynchrony;
 use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, TableGradient};
@@ -57,6 +58,8 @@ pub struct Step {
     pub(super) covered_samples: u64,
     /// The result of [`Step::mean_weight`], which counts the weights once.
     mean_weight: OnceLock<f64>,
+    /// Why [`Step::mean_weight`] has not found the divisor.
+    divisor_error: Mutex<Option<Error>>,
     number: u64,
     epoch: u64,
     /// The progress through the data before this step, in epochs.
@@ -378,6 +381,7 @@ impl Step {
             samples,
             covered_samples: samples,
             mean_weight: OnceLock::new(),
+            divisor_error: Mutex::default(),
             number,
             epoch,
             progress,
@@ -431,19 +435,35 @@ impl Step {
         &self.batch
     }
 
-    /// Returns the divisor for the batch's sample weights, as [`Job::mean_weight`] does. It is 1
-    /// without weights, and in an evaluation.
+    /// Returns the divisor for the batch's sample weights: the mean weight of all samples that the
+    /// job has trained. It is above 0, and it is 1 without weights and in an evaluation.
+    ///
+    /// Outside of rounds, the mean includes the batch. In a round, it has only the earlier rounds,
+    /// so all members get the same result. A job's first [fixed round](Step::is_in_fixed_round)
+    /// waits here for the members, and uses the mean of their first batches. If that fails, so does
+    /// [`Step::push`].
     #[must_use]
     pub fn mean_weight(&self) -> f64 {
-        let context = self.context();
         let weights = &self.batch.weights;
-        if weights.is_empty() || !context.trains {
+        if weights.is_empty() || !self.context().trains {
             return 1.0;
         }
         *self.mean_weight.get_or_init(|| {
-            let is_in_round = context.session.state().view.consistency.backup_workers().is_some();
-            context.known_progress.lock().add_weights(weights, is_in_round)
+            self.divisor_of(weights).unwrap_or_else(|error| {
+                *self.divisor_error.lock() = Some(error);
+                1.0
+            })
         })
+    }
+
+    /// Counts sample weights for the next push, and returns their divisor.
+    pub(super) fn divisor_of(&self, weights: &[f32]) -> Result<f64> {
+        let Context { session, known_progress, .. } = self.context();
+        let weigh = |own: JobProgress| match self.is_in_fixed_round {
+            true => self.ask(|reply| Command::Weigh(own, reply)),
+            false => Ok(None),
+        };
+        divisor(session, known_progress, weights, weigh)
     }
 
     /// Returns the tables and features of the batch.
@@ -504,8 +524,8 @@ impl Step {
     /// [fixed round](Step::is_in_fixed_round) pass to this method. It waits for them, and changes
     /// nothing. The norm is infinite if any member's gradient is not finite.
     ///
-    /// The arguments are those of [`Step::push`]. Variables that are not synchronous count with
-    /// this worker's gradients, as all do outside of a fixed round.
+    /// The arguments are those of [`Step::push`]. Outside of a fixed round, the result is the norm
+    /// of this worker's gradients.
     ///
     /// # Errors
     /// Fails if a member does not come, if the cluster is unreachable, or if the loop has ended.
@@ -591,6 +611,9 @@ impl Step {
         let context = &self.guard.context;
         if !context.trains {
             return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
+        }
+        if let Some(error) = self.divisor_error.lock().take() {
+            return Err(error);
         }
         let buffers = context.buffer_changes(&dense_gradients);
         let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients);

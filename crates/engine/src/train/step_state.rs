@@ -10,12 +10,13 @@ use std::sync::Arc;
 use downpour_client::Clock;
 use downpour_core::hash::{mix64, salt};
 use downpour_core::id::VariableId;
+use downpour_core::protocol::progress::JobProgress;
 use downpour_core::protocol::roster::Presence;
 
 use super::backlog::{Backlog, Fingerprints, Undeclared};
 use super::covered::{Covered, repeated_batches};
 use super::metrics_log::MetricsLogger;
-use super::rounds::Member;
+use super::rounds::{Member, divisor};
 use super::{Event, ManualLoop, OnNonFinite, Sharing, Step, Steps};
 use crate::batch::{BatchPlace, PADDING_KEY, RowCache, Selection, TableGradient};
 use crate::job::Job;
@@ -329,7 +330,7 @@ impl StepState {
     fn resume(&mut self) -> Result<()> {
         // The loader may get no further task, and then takes no step that others could wait for.
         let manual = self.backlog.resume().then(|| self.manual.take()).flatten();
-        manual.map_or(Ok(()), |mut manual| manual.leave(Presence::Away))
+        manual.map_or(Ok(()), |mut manual| manual.leave(Presence::Waiting))
     }
 
     /// Answers [`Received::Validate`].
@@ -556,6 +557,40 @@ impl StepState {
             return step.averaged_norm(tables, dense);
         }
         self.manual()?.averaged_norm(tables, dense)
+    }
+
+    /// Like [`Step::mean_weight`], for any weights. Call it once for each batch, because the next
+    /// push adds `weights` to the job's mean.
+    ///
+    /// # Errors
+    /// Fails if a weight is negative or not finite, or as [`Step::averaged_norm`] does.
+    pub fn mean_weight(&mut self, weights: &[f32]) -> Result<f64> {
+        if let Some(weight) = weights.iter().find(|weight| !(0.0..f32::INFINITY).contains(*weight))
+        {
+            let message = format!("sample weights must be finite and at least 0, got {weight}");
+            return Err(Error::usage(message));
+        }
+        if let Some(step) = &self.step {
+            return step.divisor_of(weights);
+        }
+        let job = self.job.clone();
+        let has_fixed_rounds = job.connection().consistency().has_fixed_rounds();
+        // The worker enters its round first, because the progress changes until then.
+        let is_member = has_fixed_rounds && self.is_in_fixed_round()?;
+        job.loops().job_progress()?;
+        let weigh = |own: JobProgress| {
+            if is_member {
+                return self.manual()?.weigh(own);
+            }
+            if has_fixed_rounds {
+                tracing::warn!(
+                    "the first sample weights were divided outside of a step, so each worker uses \
+                     its own mean; call loss_weights in the body of the training loop"
+                );
+            }
+            Ok(None)
+        };
+        divisor(job.session(), job.loops().known_progress(), weights, weigh)
     }
 
     /// Waits until every member of a job with fixed rounds has come to the end of its next step, or

@@ -103,11 +103,14 @@ impl ShardState {
         if round.number <= self.clock_table.last_round().number {
             return None;
         }
-        round.squared_norm_bits = match round.effect {
+        round.measured_bits = match round.effect {
             RoundEffect::Measure => self.squared_norm(&round).to_bits(),
-            RoundEffect::Wait | RoundEffect::Cancel => {
-                self.clock_table.last_round().squared_norm_bits
+            RoundEffect::Weigh => {
+                let weights = self.contributions.trained(&round);
+                let sums = weights.fold(JobProgress::default(), JobProgress::plus);
+                sums.mean_weight().unwrap_or_default().to_bits()
             }
+            RoundEffect::Wait | RoundEffect::Cancel => self.clock_table.last_round().measured_bits,
             RoundEffect::Update | RoundEffect::Overflow => 0,
         };
         let is_updated = |state: &&VariableState| match round.effect {
@@ -116,7 +119,9 @@ impl ShardState {
             RoundEffect::Overflow => {
                 !state.variable.spec.optimizer.is_trainable() || planted(Bug::ApplyOverflow)
             }
-            RoundEffect::Measure | RoundEffect::Wait | RoundEffect::Cancel => false,
+            RoundEffect::Measure | RoundEffect::Weigh | RoundEffect::Wait | RoundEffect::Cancel => {
+                false
+            }
         };
         let variables = self.contributions.variables(&round);
         let step = |id: VariableId| {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use downpour_core::protocol::clocks::RoundEffect;
-use downpour_core::protocol::roster::Membership;
+use downpour_core::protocol::roster::{Membership, Stage};
 use downpour_proto::v1;
 use tokio::time::Instant;
 
@@ -39,11 +39,24 @@ pub struct RoundEnd {
     /// What the round has done. It is [`RoundEffect::Cancel`] if the job has left fixed rounds
     /// before one could measure or skip the step.
     pub effect: RoundEffect,
-    /// After [`RoundEffect::Measure`], the squared L2 norm of the mean of the contributions. All
-    /// members get the same bits.
-    pub squared_norm: f64,
+    /// After [`RoundEffect::Measure`], the squared L2 norm of the mean of the contributions. After
+    /// [`RoundEffect::Weigh`], the mean of their sample weights. All members get the same bits.
+    pub measured: f64,
     /// The outcome of the last push, if there was one.
     pub push: Option<PushOutcome>,
+}
+
+impl Session {
+    /// Records that this worker knows of a stage. Its next rounds wait for the members that have
+    /// said only of earlier stages that they have [no batch](Clock::wait_in) in them.
+    pub fn advance_stage(&self, stage: Stage) {
+        let mut known = self.0.stage.lock();
+        *known = stage.max(*known);
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        *self.0.stage.lock()
+    }
 }
 
 impl Clock {
@@ -54,16 +67,14 @@ impl Clock {
     /// called again after a round that did not count them, which has not changed the model. Its
     /// second argument is then true, and it must leave out the variables that are not in the round.
     ///
-    /// A caller that holds a [guard](Session::start_work) of its own passes false for
-    /// `stops_at_barrier`. Otherwise a checkpoint barrier cancels the round, because it may wait
-    /// for a member that has already stopped.
+    /// A checkpoint barrier cancels the round, because it may wait for a member that has already
+    /// stopped. The caller must therefore hold no [guard](Session::start_work).
     ///
     /// # Errors
     /// Fails as `push` and [`Clock::start_step`] do.
     pub async fn end_round<F, E>(
         &mut self,
         vote: RoundEffect,
-        stops_at_barrier: bool,
         mut push: impl FnMut(Option<StepRound>, bool) -> F,
     ) -> Result<RoundEnd, E>
     where
@@ -75,12 +86,12 @@ impl Clock {
         loop {
             let step = self.start_step().await?;
             if vote != RoundEffect::Update && !step.is_in_fixed_round() {
-                return Ok(RoundEnd { effect: RoundEffect::Cancel, squared_norm: 0.0, push: None });
+                return Ok(RoundEnd { effect: RoundEffect::Cancel, measured: 0.0, push: None });
             }
-            if stops_at_barrier && session.barrier_requested() {
+            if session.barrier_requested() {
                 session.resumed().await;
             }
-            let _work = if stops_at_barrier { Some(session.start_work().await?) } else { None };
+            let _work = session.start_work().await?;
             let round = step.round(&session.state().view);
             let number = round.as_ref().map(|round| round.number);
             let outcome = match vote {
@@ -89,13 +100,13 @@ impl Clock {
             };
             self.finish_step(number, outcome.as_ref().is_some_and(PushOutcome::late));
             if number.is_none() {
-                return Ok(RoundEnd { effect: vote, squared_norm: 0.0, push: outcome });
+                return Ok(RoundEnd { effect: vote, measured: 0.0, push: outcome });
             }
             self.set_vote(vote);
             let ended = tokio::select! {
                 biased;
                 next = self.start_step() => Some(next),
-                () = session.wait_for_barrier_request(), if stops_at_barrier => None,
+                () = session.wait_for_barrier_request() => None,
             };
             let next = match ended {
                 Some(next) => next?,
@@ -105,9 +116,13 @@ impl Clock {
                 }
             };
             if next.counted == Some(true) {
-                let squared_norm = self.squared_norm;
-                return Ok(RoundEnd { effect: next.effect, squared_norm, push: outcome });
+                return Ok(RoundEnd {
+                    effect: next.effect,
+                    measured: self.measured,
+                    push: outcome,
+                });
             }
+            self.warnings.report_outvoted(self.announced_effect);
             is_repeat = true;
         }
     }
@@ -115,6 +130,45 @@ impl Clock {
     pub(super) fn set_vote(&mut self, vote: RoundEffect) {
         if let Some(participant) = &mut self.participant {
             participant.vote = vote;
+        }
+    }
+}
+
+/// The warnings about rounds that differ from `DistributedDataParallel`. A loop gives each once.
+#[derive(Default)]
+pub(super) struct Warnings {
+    has_reported_done: bool,
+    has_reported_outvoted: bool,
+}
+
+impl Warnings {
+    /// Names the workers that had ended before this one took its first step.
+    pub(super) fn report_done(&mut self, workers: &[u32]) {
+        if workers.is_empty() || std::mem::replace(&mut self.has_reported_done, true) {
+            return;
+        }
+        let names = list(workers.iter().map(|at| format!("worker-{at}")).collect());
+        tracing::warn!(
+            "synchronous rounds do not wait for {names}, which finished before this worker began; \
+             if the whole run was restarted, its first rounds may lack these workers"
+        );
+    }
+
+    /// Reports that a round with this effect has not counted the worker's vote.
+    fn report_outvoted(&mut self, effect: RoundEffect) {
+        let action = match effect {
+            RoundEffect::Measure => "clipped its gradient",
+            RoundEffect::Weigh => "divided its first sample weights",
+            RoundEffect::Update
+            | RoundEffect::Overflow
+            | RoundEffect::Wait
+            | RoundEffect::Cancel => return,
+        };
+        if !std::mem::replace(&mut self.has_reported_outvoted, true) {
+            tracing::warn!(
+                "another member of a synchronous round has {action} without this worker, so their \
+                 gradients may be scaled differently; all workers should make the same calls"
+            );
         }
     }
 }
@@ -171,6 +225,10 @@ async fn awaited(session: &Session, grant: &v1::StepGrant) -> String {
         let known = open.iter().find(|other| other.session == *id);
         names.push(known.map_or_else(|| format!("session {id}"), |known| known.name.clone()));
     }
+    list(names)
+}
+
+fn list(mut names: Vec<String>) -> String {
     if names.len() > NAMES_MAX {
         let others = names.split_off(NAMES_MAX).len();
         names.push(format!("and {others} more"));

@@ -75,7 +75,7 @@ impl Clock for Server {
         let parts = parts.map(|part| RoundPartResponse {
             shard: part.shard,
             result: done,
-            squared_norm_bits: 0,
+            measured_bits: 0,
         });
         Ok(Response::new(EndRoundResponse { parts: parts.collect() }))
     }

@@ -2,12 +2,15 @@
 
 use super::*;
 use crate::protocol::consistency::Mode;
+use crate::protocol::roster::Stage;
 
 /// A job of two workers. Worker `i` has the sessions `i + 1`, `i + 3`, and so on.
 struct Pair {
     table: ClockTable,
     /// The last participant ID of each session.
     ids: BTreeMap<u64, u64>,
+    /// The stage of the next reports.
+    stage: Stage,
 }
 
 impl Pair {
@@ -15,16 +18,16 @@ impl Pair {
         let mut table = ClockTable::default();
         let consistency = Consistency::all(Mode::Sync { backup_workers: 0 });
         table.set(ModeChange { since: 0, consistency });
-        Self { table, ids: BTreeMap::new() }
+        Self { table, ids: BTreeMap::new(), stage: Stage::default() }
     }
 
-    fn membership(session: u64) -> Membership {
-        Membership { worker: (session as u32 - 1) % 2, workers: 2 }
+    fn membership(&self, session: u64) -> Membership {
+        Membership { worker: (session as u32 - 1) % 2, workers: 2, stage: self.stage }
     }
 
     fn report(&mut self, session: u64, clock: u64, vote: Option<RoundEffect>) {
         let id = self.ids[&session];
-        let membership = Some(Self::membership(session));
+        let membership = Some(self.membership(session));
         let session = SessionId(session);
         if let Some(entry) = self.table.resolve_report(session, id, clock, vote, membership) {
             self.table.apply_update(session, entry);
@@ -52,7 +55,8 @@ impl Pair {
 
     fn leave(&mut self, session: u64, presence: Presence) {
         self.table.leave(SessionId(session), self.ids[&session]);
-        self.table.set_presence(SessionId(session), Self::membership(session), presence);
+        let membership = self.membership(session);
+        self.table.set_presence(SessionId(session), membership, presence);
         self.decide();
     }
 
@@ -85,6 +89,78 @@ fn first_round_waits_for_a_worker_that_starts_late() {
 }
 
 #[test]
+fn restarted_last_worker_does_not_wait_for_done_ones() {
+    for has_expired in [false, true] {
+        let mut pair = Pair::new();
+        assert!(pair.enter(1) && pair.enter(2));
+        (1..=2).for_each(|session| pair.vote(session, RoundEffect::Update));
+        pair.leave(1, Presence::Done);
+        pair.close(if has_expired { 2 } else { 1 });
+        assert!(pair.enter(4));
+        assert_eq!(pair.table.roster().done_before(SessionId(4)), [0]);
+        pair.close(2);
+        pair.vote(4, RoundEffect::Update);
+        assert_eq!(pair.last(), (2, RoundEffect::Update, 1));
+
+        // The run is over, even before the shard learns that its last session has ended.
+        pair.leave(4, Presence::Done);
+        assert!(pair.enter(6));
+        assert_eq!(pair.table.awaited().0, [0]);
+    }
+}
+
+#[test]
+fn run_without_a_step_leaves_no_seats_behind() {
+    let endings = [Presence::Done, Presence::Away];
+    for (first, second) in [(1, 3), (1, 4), (2, 3), (2, 4)] {
+        for ending in endings {
+            let mut pair = Pair::new();
+            assert!(pair.enter(1) && pair.enter(2));
+            pair.leave(first, ending);
+            pair.leave(3 - first, ending);
+            pair.close(2);
+            assert!(pair.enter(second));
+            assert_eq!(pair.table.awaited().0, [second as u32 % 2]);
+        }
+    }
+}
+
+#[test]
+fn next_epoch_waits_for_a_member_that_had_no_task() {
+    let mut pair = Pair::new();
+    assert!(pair.enter(1) && pair.enter(2));
+    pair.leave(2, Presence::Waiting);
+    pair.vote(1, RoundEffect::Update);
+    assert_eq!(pair.last(), (1, RoundEffect::Update, 1));
+    // The member gets a task in the next epoch, but none in the one after.
+    for (round, members) in [(2, 2), (3, 1)] {
+        pair.leave(1, Presence::Waiting);
+        pair.stage.number += 1;
+        assert!(pair.enter(1));
+        pair.vote(1, RoundEffect::Update);
+        assert_eq!(pair.table.awaited().0, [1]);
+        if members == 2 {
+            assert!(pair.enter(2));
+            pair.vote(2, RoundEffect::Update);
+        }
+        pair.leave(2, Presence::Waiting);
+        assert_eq!(pair.last(), (round, RoundEffect::Update, members));
+    }
+}
+
+#[test]
+fn nobody_enters_between_a_measurement_and_its_update() {
+    let mut pair = Pair::new();
+    assert!(pair.enter(1) && pair.enter(2));
+    pair.leave(2, Presence::Away);
+    pair.vote(1, RoundEffect::Measure);
+    assert!(!pair.enter(2));
+    pair.vote(1, RoundEffect::Update);
+    assert_eq!(pair.last(), (2, RoundEffect::Update, 1));
+    assert!(pair.enter(2));
+}
+
+#[test]
 fn next_loops_start_together_after_uneven_ones() {
     let mut pair = Pair::new();
     assert!(pair.enter(1) && pair.enter(2));
@@ -114,12 +190,13 @@ fn round_ends_without_a_member_that_has_lost_its_session() {
 
 #[test]
 fn votes_decide_the_effect_of_a_round() {
-    use RoundEffect::{Cancel, Measure, Overflow, Update, Wait};
+    use RoundEffect::{Cancel, Measure, Overflow, Update, Wait, Weigh};
     let cases = [
         (Measure, Measure, Measure, 2),
         (Update, Measure, Measure, 1),
         (Update, Overflow, Overflow, 2),
         (Overflow, Measure, Overflow, 2),
+        (Weigh, Overflow, Weigh, 1),
         (Wait, Wait, Wait, 2),
         (Overflow, Wait, Wait, 1),
         (Measure, Wait, Wait, 1),

@@ -133,7 +133,7 @@ impl<'a> StreamReader<'a> {
                 _ = errors.blocking_send(Err(error));
             }
         })?;
-        while let Some(task) = self.reader.next_task(self.tasks)? {
+        while let Some(task) = self.reader.next_task(self.tasks) {
             self.read_task(task)?;
         }
         self.known.watcher.end_period();
