@@ -25,11 +25,8 @@ use crate::export::{self, Options};
 use crate::ids::IdNetwork;
 use crate::onnx::proto::TensorProto;
 use crate::runtime::Network;
-use crate::table::{Changes, Table};
+use crate::table::{Table, Update};
 use crate::{Error, Predictor, Result, blocking};
-
-/// The memory for changed rows. Beyond it, they move to the scratch directory.
-const CHANGED_BYTES_MAX: usize = if cfg!(test) { 100 } else { 256 << 20 };
 
 /// Follows a [channel](downpour_checkpoint::channel) of one job: its pinned checkpoint, or else the
 /// last save or restore of its life that no quality limit withholds.
@@ -421,10 +418,7 @@ struct Delta {
     version: String,
     created_ms: u64,
     variables: Vec<Variable>,
-    tables: Vec<Table>,
-    /// The changed rows that `tables` do not have yet.
-    pending: Vec<Changes>,
-    scratch: PathBuf,
+    tables: Update,
     weights: Vec<TensorProto>,
 }
 
@@ -434,9 +428,7 @@ impl Delta {
             version: base.version.clone(),
             created_ms: base.created_ms,
             variables: Vec::new(),
-            tables: base.tables.clone(),
-            scratch,
-            pending: vec![Changes::default(); base.tables.len()],
+            tables: Update::new(&base.tables, scratch),
             weights: crate::onnx::bound_weights(&base.shared.graph, base.network.file())?,
             base,
         })
@@ -449,23 +441,9 @@ impl Delta {
                 let problem = "its variables differ from those of the model in use";
                 return Err(Error::model(format!("checkpoint {}", self.version), problem));
             }
-            if self.pending.iter().map(Changes::bytes).sum::<usize>() > CHANGED_BYTES_MAX / 2 {
-                self.flush()?;
-            }
+            self.tables.limit_memory()?;
         }
         Ok(self)
-    }
-
-    fn flush(&mut self) -> Result<()> {
-        for (table, changes) in self.tables.iter_mut().zip(&mut self.pending) {
-            *table = table.with(std::mem::take(changes))?;
-        }
-        while self.tables.iter().map(Table::changed_bytes).sum::<usize>() > CHANGED_BYTES_MAX
-            && let Some(largest) = self.tables.iter_mut().max_by_key(|table| table.changed_bytes())
-        {
-            largest.spill(&self.scratch).map_err(Error::io(&self.scratch))?;
-        }
-        Ok(())
     }
 
     /// Applies a change of weights. Returns `None` if it does not fit the model.
@@ -479,7 +457,7 @@ impl Delta {
         match (change, &spec.shape) {
             _ if item_set::is_inputs_table(&spec.name) => {}
             (Change::Removed(_, keys), _) => {
-                let changes = &mut self.pending[table()?];
+                let changes = self.tables.changes_of(table()?);
                 keys.iter().for_each(|&key| changes.remove(key));
             }
             (Change::Written(rows), Shape::Table(_)) => {
@@ -488,7 +466,7 @@ impl Delta {
                 for (key, floats) in rows.iter() {
                     let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut row);
                     bytes.copy_from_slice(floats.get(..bytes.len())?);
-                    self.pending[index].insert(key, &row);
+                    self.tables.changes_of(index).insert(key, &row);
                 }
             }
             (Change::Written(blocks), Shape::Dense(dense)) => {
@@ -506,9 +484,9 @@ impl Delta {
         Some(())
     }
 
-    fn finish(mut self) -> Result<Predictor> {
-        self.flush()?;
+    fn finish(self) -> Result<Predictor> {
         let Self { base, version, created_ms, tables, .. } = self;
+        let tables = tables.finish()?;
         let network = match crate::onnx::bind(&base.shared.graph.template, &self.weights) {
             file if file == base.network.file() => base.network.clone(),
             file => Network::new(file)?.into(),

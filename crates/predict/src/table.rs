@@ -1,6 +1,7 @@
 //! An embedding table for scoring: memory-mapped files, and the rows that changed since.
 
 mod spilled;
+mod update;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use downpour_model::export::{Export, Features, TableFile};
 use foldhash::HashMap;
 
 use self::spilled::Spilled;
+pub(crate) use self::update::Update;
 use crate::{Error, Result, RowType, Unseen};
 
 /// Tables of up to this many rows get a hash index, which is several times faster than a search.
