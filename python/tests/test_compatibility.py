@@ -77,6 +77,12 @@ def test_an_old_export_gives_the_same_scores(release):
     assert_scores(release / "export", release, "saved")
 
 
+def test_an_old_export_with_stages_gives_the_same_scores(release):
+    rows = pd.read_parquet(release / "stages/scores.parquet")
+    actual = downpour.load(release / "stages/export").predict(rows)["output"]
+    np.testing.assert_allclose(actual, rows["expected"], rtol=0, atol=1e-5)
+
+
 def test_an_old_checkpoint_exports_the_same_scores(release):
     run_psctl("export", JOB, "--from", release / "checkpoints", "--to", release / "new")
     assert_scores(release / "new", release, "saved")
@@ -116,6 +122,31 @@ def write_unfinished_runs(cluster):
         count(cluster, name, steps=11)
 
 
+class Stages(torch.nn.Module):
+    """Computes IDs from an argument, and others from their rows."""
+
+    def __init__(self):
+        super().__init__()
+        self.token = downpour.nn.Embedding("token", 4, init=downpour.init.Normal(std=1.0))
+        self.keys = torch.nn.Linear(4, 8)
+        self.memory = downpour.nn.Embedding("memory", 4)
+
+    def forward(self, token):
+        return self.memory(self.keys(self.token(token + 1)).argmax(1)).sum(1)
+
+
+def write_export_with_stages(cluster):
+    tokens = torch.arange(12)
+    with cluster.job("stages", shards=1) as job:
+        model = Stages()
+        optimizer = job.optimizer(model)
+        model(tokens[:8]).sum().backward()
+        optimizer.step()
+        job.export("stages/export", tokens, outputs="values")
+        rows = pd.DataFrame({"token": tokens, "expected": model(tokens).detach()})
+        rows.to_parquet("stages/scores.parquet")
+
+
 def write_fixtures():
     target = FIXTURES.absolute() / downpour.__version__.rpartition(".")[0]
     torch.manual_seed(0)
@@ -133,6 +164,7 @@ def write_fixtures():
             with train(cluster, directory, epochs) as job:
                 job.export("export") if epochs == 2 else job.save()
         write_unfinished_runs(cluster)
+        write_export_with_stages(cluster)
         shutil.copytree(directory, target)
         with train(cluster, directory, epochs=3) as job:
             job.export("resumed")

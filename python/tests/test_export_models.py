@@ -300,11 +300,6 @@ def unknown_operator(self, ids):
     return rows + 1
 
 
-def ids_from_rows(self, ids):
-    rows = self.seen(self.item(ids).argmax(2))
-    return rows + 1
-
-
 def ties(self, ids):
     chosen = (ids.repeat(1, 4) > 0).float().topk(2).indices
     return self.item(ids).flatten(1).gather(1, chosen)
@@ -324,7 +319,6 @@ FIXES = {
     fixed_size: "a number in place of",
     loop: "loop over the samples",
     unknown_operator: "digamma.*simpler",
-    ids_from_rows: "select among their rows",
     ties: "break ties",
     offset_bags: "pad the IDs",
 }

@@ -139,13 +139,15 @@ impl Export {
         if let Some(file) = parts.get(part) {
             let mapped = map(file)?;
             let open = |(name, info): (&String, &TableInfo)| {
-                TableFile::open(&mapped, &format!("{name}/"), info.dim, row_type.of_table(name))
+                let row_type = row_type.of_table(name, info.decides_ids);
+                TableFile::open(&mapped, &format!("{name}/"), info.dim, row_type)
                     .map_err(|problem| self.damaged(file, &problem))
             };
             return tables.iter().map(open).collect();
         }
         let open = |(name, info): (&String, &TableInfo)| {
-            let table = TableFile::open(&map(&info.file)?, "", info.dim, row_type.of_table(name));
+            let row_type = row_type.of_table(name, info.decides_ids);
+            let table = TableFile::open(&map(&info.file)?, "", info.dim, row_type);
             let table = table.map_err(|problem| self.damaged(&info.file, &problem))?;
             if table.keys().len() as u64 != info.rows {
                 return Err(self.damaged(&info.file, &format!("does not have {} rows", info.rows)));

@@ -45,29 +45,35 @@ pub struct Graph {
 
 impl Graph {
     /// Returns the features that follow those of the schema.
-    #[must_use]
-    pub fn computed_features(&self) -> &[ComputedFeature] {
-        self.ids.as_ref().map_or(&[], |ids| &ids.features)
+    pub fn computed_features(&self) -> impl Iterator<Item = &ComputedFeature> {
+        self.ids.iter().flat_map(|ids| &ids.stages).flat_map(|stage| &stage.features)
     }
 }
 
-/// The part of a model that computes IDs from its inputs, for example by slicing a matrix.
+/// The part of a model that computes IDs, for example by slicing a matrix or from other rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdGraph {
-    /// Like [`Graph::template`].
-    #[serde(with = "base64_text")]
-    pub template: Vec<u8>,
-    /// Those of [`Graph::weights`] that this graph uses.
-    pub weights: Vec<String>,
-    /// The graph's outputs.
-    pub features: Vec<ComputedFeature>,
+    /// The stages, in the order in which they run.
+    pub stages: Vec<IdStage>,
     /// The features of the schema that cannot be padded, with the number of keys in every row.
     pub complete: BTreeMap<String, usize>,
     /// The indices of the schema's numbers that are IDs, and so must be present and exact.
     pub numbers: Vec<usize>,
 }
 
-/// An output of an [`IdGraph`]. A [`Part`] looks it up like a feature of the schema.
+/// One ONNX model of an [`IdGraph`]. It may read the rows of the features of earlier stages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdStage {
+    /// Like [`Graph::template`].
+    #[serde(with = "base64_text")]
+    pub template: Vec<u8>,
+    /// Those of [`Graph::weights`] that this stage uses.
+    pub weights: Vec<String>,
+    /// The stage's outputs.
+    pub features: Vec<ComputedFeature>,
+}
+
+/// An output of an [`IdStage`]. A [`Part`] looks it up like a feature of the schema.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComputedFeature {
     /// The name of the feature and of the output.

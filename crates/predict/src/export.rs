@@ -1,6 +1,7 @@
 //! Writes a self-contained model from a checkpoint (docs/reference/export-format.md).
 
 mod cost;
+mod deciding;
 mod destination;
 mod exporter;
 mod parts;
@@ -33,6 +34,7 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use self::cost::Uncounted;
+use self::deciding::{Reader, Selection};
 pub use self::destination::{Destination, Interruptible};
 pub use self::exporter::{Exported, Exporter};
 use self::parts::{Converter, Counts, Plan, Receipt, TablePlan};
@@ -228,9 +230,13 @@ async fn write_to(
     let (staged, model, converter) = blocking(move || {
         let inventory = inventory.and_then(|content| Inventory::from_bytes(&content).ok());
         staged.write_file(DENSE_FILE, dense)?;
-        let model = staged.add_network()?;
+        let mut model = staged.add_network()?;
+        if let Some(model) = &model {
+            staged.mark_deciding_tables(model, &mut plan);
+        }
         let counts = staged.read_data(
-            model.as_ref(),
+            model.as_mut(),
+            &source,
             trained_on,
             inventory.unwrap_or_default(),
             &mut plan,
@@ -262,6 +268,7 @@ fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableIn
             dim: table.dim,
             salt: spec.routing_salt(),
             sampled: Vec::new(),
+            decides_ids: false,
         };
         let info = TableInfo {
             file: if plan.parts == 1 { planned.file() } else { String::new() },
@@ -270,6 +277,7 @@ fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableIn
             dim: table.dim as usize,
             salt: salt(&spec.name),
             init: table.init.into(),
+            decides_ids: false,
         };
         tables.insert(spec.name.clone(), info);
         plan.tables.push(planned);
@@ -303,17 +311,32 @@ struct Staged {
 }
 
 impl Staged {
+    /// Keeps the tables exact from which `model` computes IDs, so that it selects the same rows.
+    fn mark_deciding_tables(&mut self, model: &Predictor, plan: &mut Plan) {
+        let tables = model.deciding_tables().into_iter();
+        let names = Vec::from_iter(tables.map(|table| &model.tables[table].name));
+        for table in &mut plan.tables {
+            table.decides_ids = names.contains(&&table.name);
+        }
+        for (name, table) in &mut self.features.tables {
+            table.decides_ids = names.contains(&name);
+        }
+        self.summary.warnings.extend(cost::kept_exact(&names, &self.options));
+    }
+
     /// Draws a sample and adds its keys to `plan`. Returns the counts for [`Options::min_count`].
     fn read_data(
         &mut self,
-        model: Option<&Predictor>,
+        model: Option<&mut Predictor>,
+        source: &(Repository, Arc<[Manifest]>),
         trained_on: Option<Vec<String>>,
         inventory: Inventory,
         plan: &mut Plan,
     ) -> Result<Counts> {
         let is_required = self.options.data.is_some() || self.options.min_count > 0;
         let paths = self.options.data.clone().or(trained_on);
-        let opened = model.map(|model| sample::Data::open(model, paths, inventory, &self.options));
+        let open = |model: &Predictor| sample::Data::open(model, paths, inventory, &self.options);
+        let opened = model.as_deref().map(open);
         self.data = match opened.transpose() {
             Err(error) if !is_required => {
                 self.summary.warnings.push(format!("the export has no drift profile: {error}"));
@@ -321,21 +344,26 @@ impl Staged {
             }
             data => data?.flatten(),
         };
-        if let Some((model, data)) = model.zip(self.data.as_mut()) {
-            data.add_computed_features(model)?;
-            for table in &mut plan.tables {
-                table.sampled = data.keys_of(model, &table.name);
+        let Some((model, data)) = model.zip(self.data.as_mut()) else {
+            if self.options.min_count == 0 {
+                return Ok(Counts::new());
+            }
+            let problem = "rare rows cannot be counted, because that takes a network and data";
+            return Err(Error::model(Setting::MinCount, problem));
+        };
+        let reader = Reader { source, plan, scratch: &self.directory, options: &self.options };
+        data.add_computed_features(model, &reader)?;
+        let mut counts = Counts::new();
+        if self.options.min_count > 0 {
+            reader.read(Selection::Whole(model.deciding_tables()), model)?;
+            counts = data.count_keys(model, &self.options)?;
+        }
+        for table in &mut plan.tables {
+            table.sampled = data.keys_of(model, &table.name);
+            if table.decides_ids || self.features.frozen.contains_key(&table.name) {
+                counts.remove(&table.name);
             }
         }
-        let mut counts = match model.zip(self.data.as_ref()) {
-            _ if self.options.min_count == 0 => Counts::new(),
-            Some((model, data)) => data.count_keys(model, &self.options)?,
-            None => {
-                let problem = "rare rows cannot be counted, because that takes a network and data";
-                return Err(Error::model(Setting::MinCount, problem));
-            }
-        };
-        counts.retain(|name, _| !self.features.frozen.contains_key(name));
         Ok(counts)
     }
 

@@ -1,4 +1,4 @@
-//! Computes the inputs of the dense network from encoded rows.
+//! Computes the inputs of the dense network and of its ID graph from encoded rows.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -43,14 +43,23 @@ enum Combine {
     Slots(usize),
 }
 
-/// How to compute all inputs of a network.
+/// How to compute all inputs of a model.
 pub(crate) struct Feed {
-    /// Each input's plan and number of values per sample, in the network's order.
+    /// Each input's plan and number of values per sample, in the order of the ports.
     inputs: Vec<(Plan, usize)>,
+    /// The number of features, including those that the model computes.
+    features: usize,
     /// The value of each number when it is missing.
     defaults: Vec<f32>,
     /// The features that are used without pooling, or that had one key per row in training.
     slots: Vec<Slots>,
+}
+
+/// The inputs of one run that have been computed so far. Each is computed once for all stages.
+pub(crate) struct Fetched {
+    pub(crate) values: Vec<Option<Values>>,
+    /// For each feature, the number of keys that were looked up, and of those without a row.
+    pub(crate) counts: Vec<Lookups>,
 }
 
 /// Returns the names of the schema's features, followed by those that the model computes.
@@ -58,7 +67,7 @@ pub(crate) fn feature_names<'a>(
     schema: &'a Schema,
     graph: &'a Graph,
 ) -> impl Iterator<Item = &'a String> {
-    let computed = graph.computed_features().iter().map(|feature| &feature.name);
+    let computed = graph.computed_features().map(|feature| &feature.name);
     schema.features().iter().map(|feature| &feature.name).chain(computed)
 }
 
@@ -75,7 +84,8 @@ impl Feed {
         let features = schema.features().iter().enumerate();
         let single = features.filter(|(_, feature)| single_valued.contains(&feature.name));
         let slots = single.map(|(index, _)| (index, 1)).collect();
-        let mut feed = Self { inputs: Vec::new(), defaults, slots };
+        let features = feature_names(schema, graph).count();
+        let mut feed = Self { inputs: Vec::new(), features, defaults, slots };
         for Port { name, width, .. } in ports {
             let input = graph.inputs.iter().find(|input| input.name == *name);
             let plan = feed.plan(
@@ -118,7 +128,8 @@ impl Feed {
         };
         let mut slots = |index: usize| {
             let Some(feature) = schema.features().get(index) else {
-                return (index, graph.computed_features()[index - schema.features().len()].length);
+                let computed = graph.computed_features().nth(index - schema.features().len());
+                return (index, computed.map_or(0, |feature| feature.length));
             };
             let complete = graph.ids.as_ref().and_then(|ids| ids.complete.get(&feature.name));
             let padded = feature.max_len.filter(|_| feature.pooling == Pooling::Padded);
@@ -173,9 +184,17 @@ impl Feed {
         Ok((Plan::Rows(lookups), start))
     }
 
-    /// Returns each (feature, table) that the network reads.
+    /// Returns each (feature, table) that the model reads.
     pub(crate) fn lookups(&self) -> BTreeSet<(usize, usize)> {
-        let lookups = self.inputs.iter().flat_map(|(plan, _)| match plan {
+        self.lookups_of(0..self.inputs.len())
+    }
+
+    /// Returns each (feature, table) that these inputs read.
+    pub(crate) fn lookups_of(
+        &self,
+        inputs: impl Iterator<Item = usize>,
+    ) -> BTreeSet<(usize, usize)> {
+        let lookups = inputs.flat_map(|input| match &self.inputs[input].0 {
             Plan::Rows(lookups) => lookups.as_slice(),
             _ => &[],
         });
@@ -214,17 +233,28 @@ impl Feed {
         self.inputs.iter().map(is_shared).collect()
     }
 
-    /// Computes the inputs for the rows of all `batches`, and sets `counts` for each feature.
-    pub(crate) fn values(
-        &self,
-        tables: &[Table],
-        batches: &[&Encoded],
-        counts: &mut [Lookups],
-    ) -> Vec<Values> {
-        self.select(0..self.inputs.len(), &[], tables, batches, counts)
+    /// Starts a run.
+    pub(crate) fn start(&self) -> Fetched {
+        Fetched { values: vec![None; self.inputs.len()], counts: vec![(0, 0); self.features] }
     }
 
-    /// Computes some of [`Feed::values`]. `shared` marks the features that are equal in all rows.
+    /// Computes those of `inputs` that `fetched` lacks, for the rows of all `batches`.
+    pub(crate) fn fetch(
+        &self,
+        inputs: impl Iterator<Item = usize>,
+        tables: &[Table],
+        batches: &[&Encoded],
+        fetched: &mut Fetched,
+    ) {
+        let missing = Vec::from_iter(inputs.filter(|&input| fetched.values[input].is_none()));
+        let found = self.select(missing.iter().copied(), &[], tables, batches, &mut fetched.counts);
+        for (input, values) in missing.into_iter().zip(found) {
+            fetched.values[input] = Some(values);
+        }
+    }
+
+    /// Computes `inputs` for the rows of all `batches`, and sets `counts` for the features that
+    /// they read. `shared` marks the features that are equal in all rows.
     pub(crate) fn select(
         &self,
         inputs: impl Iterator<Item = usize>,

@@ -1,14 +1,16 @@
 //! Runs the [`IdGraph`] of a model, whose results become further features of a batch.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use downpour_features::{Encoded, Keys, Schema};
 
-use crate::feed::Feed;
+use crate::feed::{Feed, Fetched};
 use crate::onnx::proto::TensorProto;
-use crate::onnx::{self, Graph, IdGraph};
-use crate::runtime::Network;
+use crate::onnx::{self, Graph, IdGraph, IdStage};
+use crate::runtime::{Network, Port};
 use crate::{Error, Result};
 
 /// From here on, a 32-bit float stands for several integers.
@@ -18,17 +20,27 @@ const OBJECT: &str = "the ID graph";
 
 /// An [`IdGraph`] with the weights of one version.
 pub(crate) struct IdNetwork {
-    network: Network,
-    feed: Feed,
+    pub(crate) stages: Vec<Stage>,
+    /// The inputs of the dense network, followed by those that only the stages have.
+    pub(crate) ports: Vec<Port>,
     schema: Arc<Schema>,
-    /// The names of the computed features.
-    outputs: Vec<String>,
-    /// The number of keys per row of each computed feature.
-    lengths: Vec<usize>,
     /// Each feature that must be complete, with its number of keys.
     complete: Vec<(usize, usize)>,
     /// The numbers that are IDs.
     numbers: Vec<usize>,
+}
+
+/// An [`IdStage`] with the weights of one version.
+pub(crate) struct Stage {
+    network: Network,
+    /// The position of each input in [`IdNetwork::ports`].
+    pub(crate) inputs: Vec<usize>,
+    /// The positions of the computed features in a batch.
+    pub(crate) features: Range<usize>,
+    /// The names of the computed features.
+    outputs: Vec<String>,
+    /// The number of keys per row of each computed feature.
+    lengths: Vec<usize>,
 }
 
 /// A value that the model cannot take: its column, its row in the batch, and the reason.
@@ -42,26 +54,38 @@ impl IdNetwork {
         dense: &Network,
     ) -> Result<Option<Arc<Self>>> {
         let Some(ids) = &graph.ids else { return Ok(None) };
-        let IdGraph { template, weights, features, complete, numbers } = ids;
-        let invalid = |problem: String| Error::model(OBJECT, problem);
-        let mut own: Vec<TensorProto> = onnx::bound_weights(graph, dense.file())?;
-        own.retain(|weight| weights.contains(&weight.name));
-        let network = Network::new(onnx::bind(template, &own))?;
-        let feed = Feed::new(schema, &[], graph, network.inputs(), &[]).map_err(invalid)?;
+        let IdGraph { stages: described, complete, numbers } = ids;
         if numbers.iter().any(|&number| number >= schema.numbers().len()) {
-            return Err(invalid("it uses unknown numbers".into()));
+            return Err(Error::model(OBJECT, "it uses unknown numbers"));
+        }
+        let weights = onnx::bound_weights(graph, dense.file())?;
+        let mut ports = dense.inputs().to_vec();
+        let mut stages = Vec::new();
+        let mut first_feature = schema.features().len();
+        for stage in described {
+            stages.push(Stage::new(stage, &weights, first_feature, &mut ports)?);
+            first_feature += stage.features.len();
         }
         let complete = (schema.features().iter().enumerate())
             .filter_map(|(index, feature)| Some((index, *complete.get(&feature.name)?)));
         Ok(Some(Arc::new(Self {
-            network,
-            feed,
+            stages,
+            ports,
             schema: schema.clone(),
-            outputs: features.iter().map(|feature| feature.name.clone()).collect(),
-            lengths: features.iter().map(|feature| feature.length).collect(),
             complete: complete.collect(),
             numbers: numbers.clone(),
         })))
+    }
+
+    /// Fails if a stage reads the rows of IDs that are not known when it runs.
+    pub(crate) fn check_order(&self, feed: &Feed) -> Result<()> {
+        let is_too_early = |stage: &Stage| {
+            stage.lookups(feed).iter().any(|&(feature, _)| feature >= stage.features.start)
+        };
+        if self.stages.iter().any(is_too_early) {
+            return Err(Error::model(OBJECT, "its stages are out of order; export again"));
+        }
+        Ok(())
     }
 
     /// Returns the first value from which the graph would compute the ID of something else.
@@ -90,7 +114,7 @@ impl IdNetwork {
                 return Some((numbers[number].column.clone(), row, reason.into()));
             }
         }
-        self.feed.overflow(&self.schema, batch)
+        None
     }
 
     /// Puts zeros where the graph needs values from a column that `is_left_out`.
@@ -109,16 +133,49 @@ impl IdNetwork {
             batch.numbers.chunks_mut(numbers.len()).for_each(|row| row[number] = 0.0);
         }
     }
+}
+
+impl Stage {
+    /// Loads a stage, and adds its new inputs to `ports`.
+    fn new(
+        stage: &IdStage,
+        weights: &[TensorProto],
+        first_feature: usize,
+        ports: &mut Vec<Port>,
+    ) -> Result<Self> {
+        let own = weights.iter().filter(|weight| stage.weights.contains(&weight.name));
+        let network = Network::new(onnx::bind(&stage.template, &Vec::from_iter(own.cloned())))?;
+        let mut inputs = Vec::new();
+        for port in network.inputs() {
+            let known = ports.iter().position(|other| other.name == port.name);
+            inputs.push(known.unwrap_or(ports.len()));
+            if known.is_none() {
+                ports.push(port.clone());
+            }
+        }
+        Ok(Self {
+            network,
+            inputs,
+            features: first_feature..first_feature + stage.features.len(),
+            outputs: stage.features.iter().map(|feature| feature.name.clone()).collect(),
+            lengths: stage.features.iter().map(|feature| feature.length).collect(),
+        })
+    }
+
+    /// Returns each (feature, table) that the stage reads.
+    pub(crate) fn lookups(&self, feed: &Feed) -> BTreeSet<(usize, usize)> {
+        feed.lookups_of(self.inputs.iter().copied())
+    }
 
     /// Appends the computed features to `batches`, which the network must then score in one run:
-    /// the model may arrange the IDs of a run in another order than by sample.
-    pub(crate) fn append(&self, batches: &mut [Cow<'_, Encoded>]) -> Result<()> {
+    /// the model may arrange the IDs of a run in another order than by sample. Unless there are no
+    /// rows, `fetched` must have the stage's inputs.
+    pub(crate) fn append(&self, batches: &mut [Cow<'_, Encoded>], fetched: &Fetched) -> Result<()> {
         let rows: usize = batches.iter().map(|batch| batch.rows()).sum();
-        let inputs =
-            self.feed.values(&[], &Vec::from_iter(batches.iter().map(Cow::as_ref)), &mut []);
+        let inputs = self.inputs.iter().filter_map(|&input| fetched.values[input].clone());
         let results = match rows {
             0 => vec![Vec::new(); self.outputs.len()],
-            _ => self.network.run::<i64>(rows, inputs, &self.outputs)?,
+            _ => self.network.run::<i64>(rows, inputs.collect(), &self.outputs)?,
         };
         for (ids, &length) in results.into_iter().zip(&self.lengths) {
             if Some(ids.len()) != rows.checked_mul(length) {

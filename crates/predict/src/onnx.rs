@@ -2,7 +2,9 @@
 
 pub mod proto;
 
-pub use downpour_model::graph::{Check, Graph, IdGraph, Input, Output, Part, Pool, Source, probe};
+pub use downpour_model::graph::{
+    Check, Graph, IdGraph, IdStage, Input, Output, Part, Pool, Source, probe,
+};
 use prost::Message as _;
 
 use crate::runtime::{Network, Values};

@@ -2,6 +2,7 @@ mod candidates;
 mod split;
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -16,8 +17,8 @@ use downpour_model::signature::Signature;
 
 use crate::drift::empty_profile;
 use crate::export::PROFILE_FILE;
-use crate::feed::Feed;
-use crate::ids::IdNetwork;
+use crate::feed::{Feed, Fetched};
+use crate::ids::{IdNetwork, Stage};
 use crate::onnx::Source;
 use crate::runtime::Network;
 use crate::table::Table;
@@ -110,9 +111,15 @@ impl Predictor {
         let template = network.file().get(..onnx.template_bytes);
         let template = template.ok_or_else(|| invalid("dense.onnx is truncated"))?.into();
         let graph = Graph { template, ..onnx.graph.clone() };
-        let feed = Feed::new(&schema, &tables, &graph, network.inputs(), &features.single_valued);
+        let trained = Arc::new(schema);
+        let ids = IdNetwork::new(&graph, &trained, &network)?;
+        let ports = ids.as_ref().map_or_else(|| network.inputs(), |ids| ids.ports.as_slice());
+        let feed = Feed::new(&trained, &tables, &graph, ports, &features.single_valued);
         let feed = feed.map_err(|problem| invalid(&problem))?;
-        let mut profile = empty_profile(&schema, &graph);
+        if let Some(ids) = &ids {
+            ids.check_order(&feed)?;
+        }
+        let mut profile = empty_profile(&trained, &graph);
         if features.files.contains_key(PROFILE_FILE) {
             let stored = serde_json::from_slice(&export.read(PROFILE_FILE)?).ok();
             profile = stored.filter(|stored| profile.fits(stored)).ok_or_else(|| {
@@ -121,9 +128,7 @@ impl Predictor {
         }
         let version = features.checkpoint.clone();
         let created_ms = features.created_ms;
-        let encoder = Encoder::new(schema.for_prediction());
-        let trained = Arc::new(schema);
-        let ids = IdNetwork::new(&graph, &trained, &network)?;
+        let encoder = Encoder::new(trained.for_prediction());
         let split = Split::whole(SOURCE).into();
         let shared = Shared {
             columns: columns(&trained),
@@ -293,22 +298,65 @@ impl Predictor {
         Err(Error::Data(downpour_features::Error::Value { file, row, column, reason }))
     }
 
-    /// Checks `batches`, and appends the features that the model computes unless they have them.
-    fn prepare(&self, batches: &mut [Cow<'_, Encoded>]) -> Result<()> {
-        batches.iter().try_for_each(|batch| self.check(batch))?;
-        let own = self.schema().features().len();
-        match &self.ids {
-            Some(ids) if batches.iter().all(|batch| batch.features.len() == own) => {
-                ids.append(batches).map_err(|error| self.blame(error))
-            }
-            _ => Ok(()),
+    /// Returns the stages that compute IDs, in the order in which they run.
+    pub(crate) fn stages(&self) -> &[Stage] {
+        self.ids.as_ref().map_or(&[], |ids| ids.stages.as_slice())
+    }
+
+    /// Returns the tables from whose rows the model computes IDs.
+    pub(crate) fn deciding_tables(&self) -> BTreeSet<usize> {
+        let lookups = self.stages().iter().flat_map(|stage| stage.lookups(&self.shared.feed));
+        lookups.map(|(_, table)| table).collect()
+    }
+
+    /// Returns each (feature, table) whose keys depend on no other lookup. Only these tell whether
+    /// the model knows a value, because the initial row of an unseen key selects trained rows too.
+    pub(crate) fn independent_lookups(&self) -> BTreeSet<(usize, usize)> {
+        let feed = &self.shared.feed;
+        let mut lookups = feed.lookups();
+        for stage in self.stages().iter().filter(|stage| !stage.lookups(feed).is_empty()) {
+            lookups.retain(|(feature, _)| !stage.features.contains(feature));
         }
+        lookups
+    }
+
+    /// Reads all rows that `inputs` need for a whole run, except those of earlier stages.
+    fn fetch(
+        &self,
+        inputs: impl Iterator<Item = usize>,
+        batches: &[&Encoded],
+        fetched: &mut Fetched,
+    ) -> Result<()> {
+        self.shared.feed.fetch(inputs, &self.tables, batches, fetched);
+        self.check_intact()
+    }
+
+    /// Checks `batches`, and appends the features of `stages` unless they have them.
+    fn run_stages(&self, batches: &mut [Cow<'_, Encoded>], stages: &[Stage]) -> Result<Fetched> {
+        batches.iter().try_for_each(|batch| self.check(batch))?;
+        let mut fetched = self.shared.feed.start();
+        for stage in stages {
+            if batches.iter().any(|batch| batch.features.len() != stage.features.start) {
+                continue;
+            }
+            if batches.iter().any(|batch| batch.rows() > 0) {
+                let known = Vec::from_iter(batches.iter().map(Cow::as_ref));
+                self.fetch(stage.inputs.iter().copied(), &known, &mut fetched)?;
+            }
+            stage.append(batches, &fetched).map_err(|error| self.blame(error))?;
+        }
+        Ok(fetched)
     }
 
     /// Returns `batch` with the features that the model computes. It must then be scored alone.
     pub(crate) fn with_computed_features(&self, batch: Encoded) -> Result<Encoded> {
+        self.with_features_of(self.stages(), batch)
+    }
+
+    /// Like [`Predictor::with_computed_features`], for only the first `stages`.
+    pub(crate) fn with_features_of(&self, stages: &[Stage], batch: Encoded) -> Result<Encoded> {
         let mut batch = Cow::Owned(batch);
-        self.prepare(std::slice::from_mut(&mut batch))?;
+        self.run_stages(std::slice::from_mut(&mut batch), stages)?;
         Ok(batch.into_owned())
     }
 
@@ -332,24 +380,24 @@ impl Predictor {
     }
 
     fn score(&self, batches: &[&Encoded], tally: Option<&mut Tally>) -> Result<Predictions> {
-        let Shared { graph, feed, .. } = &*self.shared;
+        let graph = &self.shared.graph;
         let rows = batches.iter().map(|batch| batch.rows()).sum();
         if rows == 0 {
             return Ok(Predictions { rows, values: vec![Vec::new(); self.outputs().len()] });
         }
         let mut prepared = Vec::from_iter(batches.iter().copied().map(Cow::Borrowed));
-        self.prepare(&mut prepared)?;
+        let mut fetched = self.run_stages(&mut prepared, self.stages())?;
         let batches = &Vec::from_iter(prepared.iter().map(Cow::as_ref));
-        let mut lookups = vec![(0, 0); batches[0].features.len()];
-        let inputs = feed.values(&self.tables, batches, &mut lookups);
-        self.shared.damage.check()?;
+        // This includes the inputs of stages that ran earlier, whose lookups the tally needs.
+        self.fetch(0..fetched.values.len(), batches, &mut fetched)?;
+        let inputs = fetched.values.into_iter().take(self.network.inputs().len()).flatten();
         let results = self
             .network
-            .run::<f32>(rows, inputs, &graph.outputs)
+            .run::<f32>(rows, inputs.collect(), &graph.outputs)
             .map_err(|error| self.blame(error))?;
         let predictions = self.predictions(rows, &results)?;
         if let Some(tally) = tally {
-            self.profile.count(batches, &lookups, &predictions.values, tally);
+            self.profile.count(batches, &fetched.counts, &predictions.values, tally);
         }
         Ok(predictions)
     }

@@ -62,12 +62,14 @@ fn environment() -> Result<&'static Environment> {
 }
 
 /// The values of one input for a whole batch, row-major.
+#[derive(Clone)]
 pub(crate) enum Values {
     Floats(Vec<f32>),
     Keys(Vec<i64>),
 }
 
 /// An input of a [`Network`].
+#[derive(Clone)]
 pub(crate) struct Port {
     pub(crate) name: String,
     /// The number of values per sample.

@@ -117,7 +117,7 @@ impl Table {
             dim: info.dim,
             initializer: (features.unseen == Unseen::Initial)
                 .then(|| Initializer::new(init, features.seed, info.salt)),
-            row_type: features.row_type.of_table(name),
+            row_type: features.row_type.of_table(name, info.decides_ids),
             rows: info.rows,
             parts: parts.into(),
             part_salt: info.part_salt.unwrap_or(0),

@@ -19,7 +19,7 @@ from downpour._evaluation import _outputs
 from downpour._export import _onnx, _predictions
 from downpour._export._columns import Input, derive_schema
 from downpour._export._ids import IdGraph
-from downpour._export._modes import LastOfTies, evaluating
+from downpour._export._modes import evaluating
 from downpour._training._model import AttachedModel
 from downpour.data._signature import Outputs
 from downpour.errors import UsageError
@@ -147,7 +147,7 @@ class _Session:
 
     def _looked_up(self, values: Values) -> Values:
         """Returns `values` with the rows of the IDs that the ID graph computes from them."""
-        return values | self._ids.rows(values) if self._ids else values
+        return self._ids.with_rows(values) if self._ids else values
 
     def _agrees(self, values: Values, expected: list[Tensor], tolerance: float) -> bool:
         for actual, tensor in zip(self._run(values), expected, strict=True):
@@ -197,16 +197,18 @@ class _Session:
         """Refuses ties that matter in the example. Returns whether other rows may have some."""
         if not (lines := self.dense.diagnosis.calls("topk")):
             return False
-        with LastOfTies() as ties:
-            expected = self.dense.run(self._example)
+        with self.dense.portable.reversing_topk():
+            values = self._ids.with_rows_of_model(self._example) if self._ids else self._example
+            expected = self.dense.run(values)
         # Another choice among ties may change the scores of a young model only slightly.
         if not self._agrees(self._example, expected, self._tolerance / 50):
             raise UsageError(
                 "model cannot be exported, because its scores depend on which of equal values topk "
-                "selects, and ONNX Runtime selects others than PyTorch; break ties, for example by "
-                f"adding a small multiple of the position{lines}"
+                "selects or on an unsorted order, and ONNX Runtime chooses otherwise than PyTorch; "
+                "sort, and break ties, for example by adding a small multiple of the position"
+                + lines
             )
-        return bool(ties.ranks_integers)
+        return self.dense.portable.ranks_integers
 
     def verify_numbers(self, results: Values) -> None:
         """Refuses arguments that a column cannot supply: it gives float32, and 0 for NaN."""

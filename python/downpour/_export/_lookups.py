@@ -40,6 +40,12 @@ class Lookup(NamedTuple):
         rows = self.rows.cpu().float()[order[positions]]
         return torch.where((known[positions] == ids)[..., None], rows, torch.nan)
 
+    def pull(self, ids: Tensor) -> Tensor:
+        """Like `read`, but gets the other rows from the servers."""
+        recorded = self.read(ids)
+        current = Lookup.record(self.module, ids, self.line).rows.to(recorded).view_as(recorded)
+        return torch.where(recorded.isnan(), current, recorded)
+
 
 def result_of(
     module: nn.Embedding | nn.EmbeddingBag,

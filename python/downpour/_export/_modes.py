@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -68,6 +67,35 @@ class Portable(TorchFunctionMode):
         self._lengths = lengths
         #: Whether the model enters autocast by itself.
         self.has_autocast = False
+        #: Whether `topk` has selected whole numbers, among which ties are likely.
+        self.ranks_integers = False
+        self._reverses_topk = False
+
+    @contextmanager
+    def reversing_topk(self) -> Iterator[None]:
+        """Makes `topk` choose the opposite of the export wherever PyTorch may choose freely."""
+        self._reverses_topk = True
+        try:
+            yield
+        finally:
+            self._reverses_topk = False
+
+    def _topk(
+        self, input: Tensor, k: int, dim: int = -1, largest: bool = True, sorted: bool = True
+    ) -> torch.return_types.topk:
+        """Sorts the result and prefers the first of equal values, as the export does."""
+        if torch.compiler.is_compiling():
+            return input.topk(k, dim, largest)
+        if self._reverses_topk:
+            order = input.argsort(dim=dim, descending=not largest, stable=True).flip(dim)
+        else:
+            order = input.argsort(dim=dim, descending=largest, stable=True)
+        indices = order.narrow(dim, 0, k).contiguous()
+        if self._reverses_topk and not sorted:
+            indices = indices.flip(dim)
+        values = input.gather(dim, indices)
+        self.ranks_integers |= self._reverses_topk and bool((values % 1 == 0).all())
+        return torch.return_types.topk((values, indices))
 
     def __torch_function__(
         self,
@@ -93,31 +121,9 @@ class Portable(TorchFunctionMode):
         kwargs = dict(kwargs)
         if kwargs.get("dtype") is torch.bfloat16:
             kwargs["dtype"] = torch.float32
+        if func in (torch.topk, Tensor.topk):
+            func = self._topk
         return _REWRITES.get(func, func)(*args, **kwargs)
-
-
-class LastOfTies(TorchFunctionMode):
-    """Makes `topk` prefer the last of equal values. ONNX takes the first, and PyTorch any."""
-
-    #: Whether `topk` has selected whole numbers, among which ties are likely.
-    ranks_integers = False
-
-    def __torch_function__(
-        self, func: Callable[..., object], types: object, args: Any = (), kwargs: Any = None
-    ) -> object:
-        if func not in (torch.topk, Tensor.topk):
-            return func(*args, **(kwargs or {}))
-        result = _last_topk(*args, **(kwargs or {}))
-        self.ranks_integers |= bool((result.values % 1 == 0).all())
-        return result
-
-
-def _last_topk(
-    input: Tensor, k: int, dim: int = -1, largest: bool = True, sorted: bool = True
-) -> torch.return_types.topk:
-    order = input.argsort(dim=dim, descending=not largest, stable=True)
-    indices = order.flip(dim).narrow(dim, 0, k)
-    return torch.return_types.topk((input.gather(dim, indices), indices))
 
 
 _Dims = int | tuple[int, ...] | list[int]

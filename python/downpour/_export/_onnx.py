@@ -6,7 +6,7 @@ use are removed. Every other part of the example is replaced by an object that r
 the model reads it, so that no sample can become a constant of the graph.
 
 The dense variables are inputs as well, so that those of any checkpoint can be filled in later.
-IDs that the model computes are further outputs, which `extract` moves to a graph of their own.
+IDs that the model computes are further outputs, which `extract` moves to graphs of their own.
 """
 
 import importlib
@@ -524,9 +524,13 @@ class Dense(torch.nn.Module):
             # An index that is out of range would make the device unusable for the whole process.
             return None
         try:
-            results = self._call(values, only_ids=True)
+            return self.ids(values)
         except (IndexError, RuntimeError, ValueError, AssertionError):
             return None
+
+    def ids(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Returns the IDs of each computed lookup, given the rows of the others in `values`."""
+        results = self._call(values, only_ids=True)
         return {name: ids.cpu() for name, ids in zip(self.computed, results, strict=True)}
 
     def _call(self, values: Mapping[str, Tensor], only_ids: bool = False) -> list[Tensor]:

@@ -147,6 +147,9 @@ pub struct TableInfo {
     pub salt: u64,
     /// The initializer.
     pub init: InitInfo,
+    /// Whether the model computes IDs from these rows, which are then neither rounded nor dropped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub decides_ids: bool,
 }
 
 /// An [`Init`] with `f64` fields, so that readers in other languages get the exact values.

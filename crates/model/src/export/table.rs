@@ -30,10 +30,11 @@ pub enum RowType {
 }
 
 impl RowType {
-    /// Returns the type of a table in an export of this type. Counts are too large to be rounded.
+    /// Returns the type of a table in an export of this type. Counts are too large to be rounded,
+    /// and a rounded row that [decides IDs](super::TableInfo::decides_ids) would select other rows.
     #[must_use]
-    pub fn of_table(self, name: &str) -> Self {
-        if item_set::owner(name).is_some() { Self::F32 } else { self }
+    pub fn of_table(self, name: &str, decides_ids: bool) -> Self {
+        if decides_ids || item_set::owner(name).is_some() { Self::F32 } else { self }
     }
 
     /// Returns the safetensors type and the size in bytes of one element.

@@ -61,18 +61,25 @@ pub(super) fn blind_spots(
     }
     let features = &exported.shared.features;
     let mut missed = BTreeMap::<&str, Vec<String>>::new();
+    let mut deciding = Vec::new();
     for (index, sampled) in tables {
         let table = &exported.tables[index];
         let mut miss = |what| missed.entry(what).or_default().push(format!("{:?}", table.name));
-        if features.row_type != RowType::F32 && table.rows > 0 && !sampled.kept {
+        let info = &features.tables[&table.name];
+        let row_type = features.row_type.of_table(&table.name, info.decides_ids);
+        if row_type != RowType::F32 && table.rows > 0 && !sampled.kept {
             miss("the rounded rows");
         }
         if table.rows < exact.tables[index].rows && !sampled.dropped {
             miss("the dropped rows");
         }
-        let starts_at_zero = Init::from(features.tables[&table.name].init) == Init::Constant(0.0);
-        if features.unseen == Unseen::Zero && !starts_at_zero && !sampled.unseen {
-            miss("the zeros for unseen keys");
+        let starts_at_zero = Init::from(info.init) == Init::Constant(0.0);
+        if features.unseen == Unseen::Zero && !starts_at_zero {
+            if !sampled.unseen {
+                miss("the zeros for unseen keys");
+            } else if info.decides_ids {
+                deciding.push(format!("{:?}", table.name));
+            }
         }
     }
     let warnings = missed.into_iter().map(|(what, tables)| {
@@ -82,7 +89,27 @@ pub(super) fn blind_spots(
             list(&tables)
         )
     });
-    warnings.collect()
+    // Both models score the sample with the IDs of the training model.
+    let other_ids = (!deciding.is_empty()).then(|| {
+        format!(
+            "the prediction change does not cover the other IDs that the model computes from the \
+             zeros for unseen keys of {}; evaluate the export on data that has such keys",
+            list(&deciding)
+        )
+    });
+    warnings.chain(other_ids).collect()
+}
+
+/// Returns a warning if `options` ask for smaller tables, which those that decide IDs cannot be.
+pub(super) fn kept_exact(deciding: &[&String], options: &Options) -> Option<String> {
+    let is_reduced = options.rows != RowType::F32 || options.min_count > 0;
+    let tables = Vec::from_iter(deciding.iter().map(|name| format!("{name:?}")));
+    (is_reduced && !tables.is_empty()).then(|| {
+        format!(
+            "the export has all rows of {} in f32, because the model computes IDs from them",
+            list(&tables)
+        )
+    })
 }
 
 /// Returns the warning for an export that differs from the training model and has no sample.

@@ -67,6 +67,9 @@ pub(super) struct TablePlan {
     /// The keys whose exact rows are needed to profile and check the export.
     #[prost(fixed64, repeated, tag = "5")]
     pub(super) sampled: Vec<u64>,
+    /// As in `features.json`.
+    #[prost(bool, tag = "6")]
+    pub(super) decides_ids: bool,
 }
 
 impl TablePlan {
@@ -188,8 +191,8 @@ impl Converter {
     /// Returns the receipt of a part, and the contents of its files.
     pub(super) async fn convert(self: &Arc<Self>, number: u32) -> Result<(Receipt, Vec<Bytes>)> {
         let new = |table: &TablePlan| {
-            let rows = TableRows::new(table.dim as usize, self.row_type.of_table(&table.name));
-            (rows, TableReceipt::default())
+            let row_type = self.row_type.of_table(&table.name, table.decides_ids);
+            (TableRows::new(table.dim as usize, row_type), TableReceipt::default())
         };
         let tables = self.plan.tables.iter().map(new).collect();
         let mut part = Part { converter: self.clone(), number, tables };

@@ -1,6 +1,6 @@
 //! Reads the training data of an export, to profile it and to count its keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arrow_array::BooleanArray;
@@ -10,8 +10,10 @@ use downpour_core::setting::Setting;
 use downpour_data::{Dataset, Files, Inventory, Listed, SplitReader, prefetching};
 use downpour_features::drift::Profile;
 use downpour_features::{Chunk, Encoded, Encoder, SamplingCheck, SamplingRate, Schema, Split};
+use foldhash::HashSet;
 
 use super::Options;
+use super::deciding::{Reader, Selection};
 use super::parts::Counts;
 use crate::drift::{round_weights, with_novel_keys};
 use crate::{Error, Predictions, Predictor, Result};
@@ -186,10 +188,23 @@ impl Data {
         Ok(counts)
     }
 
-    /// Adds the IDs that the model computes to the sample.
-    pub(super) fn add_computed_features(&mut self, model: &Predictor) -> Result<()> {
-        let extended = self.sample.drain(..).map(|batch| model.with_computed_features(batch));
-        self.sample = extended.collect::<Result<_>>()?;
+    /// Adds the computed IDs to the sample, and the rows that decide them to `model`.
+    pub(super) fn add_computed_features(
+        &mut self,
+        model: &mut Predictor,
+        reader: &Reader,
+    ) -> Result<()> {
+        for stage in 0..model.stages().len() {
+            let mut keys = BTreeMap::<usize, HashSet<u64>>::new();
+            for (feature, table) in model.stages()[stage].lookups(&model.shared.feed) {
+                let sampled = self.sample.iter().flat_map(|batch| &batch.features[feature].keys);
+                keys.entry(table).or_default().extend(sampled.copied());
+            }
+            reader.read(Selection::Keys(keys), model)?;
+            let stages = &model.stages()[..=stage];
+            let extended = self.sample.drain(..).map(|batch| model.with_features_of(stages, batch));
+            self.sample = extended.collect::<Result<_>>()?;
+        }
         Ok(())
     }
 

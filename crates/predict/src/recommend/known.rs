@@ -63,7 +63,7 @@ impl Survey {
             self.features =
                 names.map(|feature| UnseenKeys { feature, ..Default::default() }).collect();
         }
-        let mut lookups = Vec::from_iter(model.shared.feed.lookups());
+        let mut lookups = Vec::from_iter(model.independent_lookups());
         lookups.dedup_by_key(|(feature, _)| *feature);
         for (feature, table) in lookups {
             let stand_ins = blank.features[feature].row(0);
@@ -186,7 +186,7 @@ pub(super) fn skip_unknown_items(model: &Predictor, users: &mut Encoded) {
 /// Returns for each of `users` whether the model can use any of its values. The rows must have no
 /// values of items. `blank` is a row of missing values.
 pub(super) fn are_usable(model: &Predictor, users: &Encoded, blank: &Encoded) -> Vec<bool> {
-    let lookups = model.shared.feed.lookups();
+    let lookups = model.independent_lookups();
     let width = blank.numbers.len();
     let is_usable = |row: usize| {
         let keys = |feature: usize| users.features[feature].row(row);
