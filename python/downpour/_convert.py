@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from downpour._base import _check, _torch_private
@@ -23,6 +22,7 @@ from downpour._training._table import Table
 from downpour.errors import UsageError
 from downpour.nn import Embedding, EmbeddingBag
 from downpour.nn._rows import EmbeddingModule
+from downpour.nn._weight import redirect, reject_gradient
 
 _Model = TypeVar("_Model", bound=nn.Module)
 _Plain = nn.Embedding | nn.EmbeddingBag
@@ -39,24 +39,27 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
     the job does not have the table yet, so a resumed job keeps its trained rows. A weight on the
     meta device has no values, and its rows start as `downpour.init.Normal()`.
 
+    A new module keeps `num_embeddings`, and has a read-only `weight` with the job's current rows.
+    The replaced parameter stands for that `weight` too.
+
     Args:
         model: The model, after its constructor has initialized it.
         exclude: The modules to leave as they are, with all that they contain. A string is a name as
             in `named_modules()`, in which `*` matches any text. Exclude tables of positions, and
-            those whose `weight` the model reads. They become dense weights.
+            those whose `weight` the model trains or writes. They become dense weights.
 
     Returns:
         `model`, or its replacement if it is an embedding module itself.
 
     Raises:
         ValueError: A module cannot be replaced, or there is none. The model is unchanged.
-        UsageError: In a later backward pass, if the loss still uses a replaced `weight`.
+        UsageError: Later, if the program writes a `weight` or needs its gradient.
 
     Examples:
         >>> tables = {"item": torch.nn.Embedding(100, 8), "position": torch.nn.Embedding(10, 8)}
         >>> model = downpour.convert(torch.nn.ModuleDict(tables), exclude=["position"])
         >>> optimizer = cluster.job("converted").optimizer(model)
-        >>> model["item"](torch.tensor(7)).equal(tables["item"].weight[7])
+        >>> model["item"](torch.tensor(7)).equal(model["item"].weight[7])
         True
     """
     _check.instance("model", model, nn.Module, "a torch.nn.Module")
@@ -76,7 +79,7 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
     for path, module in chosen.items():
         if obstacle := _obstacle(module, users[module.weight].keys() - chosen.keys()):
             raise ValueError(f"cannot convert {path}, because {obstacle}; add it to `exclude`")
-    # That library finds tables by their class, so its penalty never reaches `_reject_gradient`.
+    # That library finds tables by their class, so its penalty never reaches `reject_gradient`.
     if any(type(module).__module__.startswith("torch_rechub.") for module in modules.values()):
         warnings.warn(
             "torch-rechub's trainers do not apply embedding_l1 and embedding_l2 to converted "
@@ -90,7 +93,10 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
     }
     for weight, name in names.items():
         if weight.requires_grad:
-            weight.register_hook(partial(_reject_gradient, name))
+            # Views that were made before this call do not follow the redirection below.
+            weight.register_hook(partial(reject_gradient, name))
+    for module, replacement in replacements.items():
+        redirect(module.weight, replacement)
     for path, module in chosen.items():
         if path:
             parent, _, attribute = path.rpartition(".")
@@ -166,14 +172,6 @@ def _replacement(module: _Plain, name: str, users: Iterable[nn.Module]) -> nn.Mo
     return cast(nn.Module, new.requires_grad_(weight.requires_grad).train(module.training))
 
 
-def _reject_gradient(table: str, _: Tensor) -> None:
-    raise UsageError(
-        f"the loss uses the weight of {table}, which downpour.convert has replaced, so that term "
-        "trains nothing. If it is a library's L2 penalty on embeddings, set that to 0 and use the "
-        "weight_decay of the sparse rule; otherwise add the module to `exclude`"
-    )
-
-
 def to_torch(model: _Model) -> _Model:
     """Returns a copy of an attached model in plain PyTorch, with the job's current weights.
 
@@ -227,13 +225,7 @@ def _weight(attached: AttachedModel, module: Embedding | EmbeddingBag) -> nn.Par
         )
     size = max(getattr(module, "num_embeddings", 0), int(keys.max()) + 1)
     rows = module.get_parameter("rows")
-    values = torch.from_numpy(table.read(np.arange(size))).to(rows)
-    if isinstance(module, Embedding) and module.padding_key is not None:
-        sharers = [
-            other for other in attached.embeddings if other.definitions == module.definitions
-        ]
-        if all(other.padding_idx == module.padding_idx for other in sharers):
-            values[module.padding_key] = 0
+    values = module.read_rows(np.arange(size)).to(rows)
     return nn.Parameter(values, rows.requires_grad)
 
 

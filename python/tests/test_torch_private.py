@@ -68,6 +68,29 @@ def test_subclasses_can_be_ignored_and_clipped_together():
     assert "aten::_foreach_norm" in {event.name for event in profile.events()}
 
 
+def test_a_tensor_without_storage_shows_what_a_call_writes():
+    written = []
+
+    class Hollow(torch.Tensor):
+        @classmethod
+        def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
+            written.append(_torch_private.written_arguments(func, args, kwargs or {}))
+            return args[0]
+
+    like = torch.empty(4, 3, device="meta")[1:].T
+    with torch.inference_mode():
+        hollow = _torch_private.without_storage(Hollow, like, torch.device("cpu"), "is hollow")
+    assert (hollow.shape, hollow.stride(), hollow.storage_offset()) == ((3, 3), (1, 3), 3)
+    assert not hollow.is_inference()
+    with pytest.raises(RuntimeError, match="is hollow"):
+        hollow.data_ptr()
+    ones = torch.ones(3, 3)
+    torch.add(ones, hollow)
+    ones.add_(hollow)
+    torch.neg(ones, out=hollow)
+    assert [list(map(id, tensors)) for tensors in written] == [[], [id(ones)], [id(hollow)]]
+
+
 def test_pytree_names_the_leaves():
     pytree = _torch_private.pytree
     paths = pytree.tree_map_with_path(lambda path, _: "".join(map(str, path)), {"a": [7]})

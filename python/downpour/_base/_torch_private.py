@@ -14,9 +14,9 @@ PyTorch in turn reads some private members of our subclasses, which must define 
 
 import sys
 import traceback
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Operator", "TorchDispatchMode", "pytree"]
 
+_Tensor = TypeVar("_Tensor", bound=Tensor)
+
 #: pyproject.toml declares the same version, but pip enforces it only with an extra.
 OLDEST = "2.10"
 
@@ -58,6 +60,32 @@ def version(tensor: Tensor) -> int:
 def is_view_of(view: Tensor, base: object) -> bool:
     """Returns whether `view` was made from `base`. Addresses cannot tell that of empty tensors."""
     return view._base is base
+
+
+def without_storage(kind: type[_Tensor], like: Tensor, device: torch.device, error: str) -> _Tensor:
+    """Returns a tensor whose operators all go to the `__torch_dispatch__` of its class.
+
+    PyTorch documents such tensors under this private name. Code that takes their address would
+    crash, so it gets a `RuntimeError` with the message `error`.
+    """
+    # Autograd cannot make an inference tensor a view of an ordinary one.
+    with torch.inference_mode(False), torch._C.DisableTorchFunction():
+        tensor: _Tensor = Tensor._make_wrapper_subclass(
+            kind, like.shape, like.stride(), like.storage_offset(), dtype=like.dtype, device=device
+        )
+        torch._C._set_storage_data_ptr_access_error_msg(tensor.untyped_storage()._cdata, error)
+    return tensor
+
+
+def written_arguments(
+    operator: Operator, args: Sequence[object], kwargs: Mapping[str, object]
+) -> list[object]:
+    """Returns the arguments that a call changes. Only the operator's private schema tells."""
+    return [
+        args[position] if position < len(args) else kwargs.get(argument.name)
+        for position, argument in enumerate(operator._schema.arguments)
+        if argument.alias_info is not None and argument.alias_info.is_write
+    ]
 
 
 def ignoring_subclasses() -> AbstractContextManager[None]:

@@ -24,6 +24,7 @@ from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
 from downpour._training._step import Step
 from downpour._training._table import Table
+from downpour._training._whole_tables import WholeTables
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._signature import Outputs
@@ -34,6 +35,7 @@ from downpour.nn._rows import (
     EmbeddingModule,
     Found,
     InitialRows,
+    RowIds,
     TableRows,
     track,
     warn_of_initialization,
@@ -112,6 +114,7 @@ class AttachedModel:
         #: Each module's parameters before that call, which replaces them if it has `assign=True`.
         self._before_loading: list[tuple[nn.Module, dict[str, nn.Parameter]]] = []
         self._hooks: ExitStack | None = None
+        self._whole_tables = WholeTables(session)
         self._find_tables()
         self._item_sets = [child for child in module.modules() if isinstance(child, ItemSet)]
         self.items = self._share_items()
@@ -215,6 +218,7 @@ class AttachedModel:
     def detach(self) -> None:
         self.remove_hooks()
         self.step.detach()
+        self._whole_tables.forget()
 
     def lookup(
         self, module: EmbeddingModule, groups: Sequence[Sequence[Request]], argument: str
@@ -227,6 +231,8 @@ class AttachedModel:
         trains = records or (in_training and _torch_private.is_checkpointing())
         evaluates = not (module.training or self.module.training)
         results = self.step.lookup(groups, trains, evaluates, module)
+        if trains and module.first_parameter.requires_grad:
+            self._whole_tables.forget()
         if trains or (self.trains and self.module.training and torch.is_grad_enabled()):
             for attribute, definition in module.definitions.items():
                 self.tables[definition.name].note_lookup(getattr(module, attribute).requires_grad)
@@ -247,6 +253,18 @@ class AttachedModel:
             padding = len(keys) if len(rows) > len(keys) else None
             found.append(Found(rows, positions.to(rows.device), padding))
         return found
+
+    def read_rows(self, module: EmbeddingModule, ids: RowIds) -> Tensor:
+        self.native.check_process()
+        table = module.definitions["rows"]
+        size = getattr(module, "num_embeddings", 0)
+        return self._whole_tables.read(table, ids, size, self._untrained_padding(module))
+
+    def _untrained_padding(self, module: EmbeddingModule) -> int | None:
+        """Returns the ID that all modules of a table embed to zeros, if there is one."""
+        sharers = (other for other in self.embeddings if other.definitions == module.definitions)
+        keys = {getattr(other, "padding_key", None) for other in sharers}
+        return keys.pop() if isinstance(module, Embedding) and len(keys) == 1 else None
 
     def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
         return self.step.find_lengths(lengths)
@@ -347,17 +365,10 @@ class AttachedModel:
 
     def _hides_padding_row(self, module: EmbeddingModule, rows: InitialRows) -> bool:
         """Reads the job's row, since only a state dict has a `layout` to compare with."""
-        if not isinstance(module, Embedding) or module.padding_key is None:
+        key = self._untrained_padding(module)
+        if not isinstance(module, Embedding) or key is None or key not in rows.keys:
             return False
-        if module.padding_key not in rows.keys:
-            return False
-        sharers = (other for other in self.embeddings if other.definitions == module.definitions)
-        is_untrained = all(
-            getattr(other, "padding_key", None) == module.padding_key for other in sharers
-        )
-        return is_untrained and bool(
-            Table(self.session, module.name).read([module.padding_idx]).any()
-        )
+        return bool(Table(self.session, module.name).read([module.padding_idx]).any())
 
     def _uploads(self) -> dict[str, InitialRows]:
         """Returns the initial rows of the tables that the job has yet to fill."""

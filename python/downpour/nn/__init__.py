@@ -35,6 +35,7 @@ from downpour.nn._items import ItemSet
 from downpour.nn._jagged import Jagged, JaggedFeatures, KeyedTensor, check_offsets, check_weights
 from downpour.nn._pool import pool
 from downpour.nn._rows import EmbeddingModule, Found, InitialRows, TableDefinition
+from downpour.nn._weight import TableWeight, reject_write
 
 __all__ = [
     "Embedding",
@@ -124,6 +125,35 @@ class _SingleTable(EmbeddingModule):
             InitialRows(keys, torch.from_numpy(np.require(values, None, ["C", "W"])))
         )
         return module.requires_grad_(not freeze)
+
+    @property
+    @torch.compiler.disable
+    def weight(self) -> Tensor:
+        """The current rows of a table from `downpour.convert`, as a read-only tensor.
+
+        Its shape is `[num_embeddings, embedding_dim]`. An operation on it or on a view of it reads
+        the rows that it needs from the servers.
+
+        Raises:
+            AttributeError: The module is not from `downpour.convert`, so its table has no size.
+            UsageError: Later, for a write, a backward pass or an export that uses the tensor.
+        """
+        return TableWeight.of(self, self.num_embeddings)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        # `Module` would register a parameter of this name, which no lookup uses.
+        if name == "weight":
+            reject_write(self)
+        super().__setattr__(name, value)  # type: ignore[arg-type]
+
+    def reset_parameters(self) -> None:
+        """Does nothing while all rows are yet to be drawn from `init`.
+
+        Raises:
+            UsageError: The table has rows, from a job, `from_pretrained` or `downpour.convert`.
+        """
+        if self.row_source is not None or self.initial_rows is not None:
+            reject_write(self)
 
     def find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""

@@ -24,6 +24,11 @@ def interceptable(forward: Callable[_Arguments, _Result]) -> Callable[_Arguments
     return dispatch
 
 
+def is_intercepting() -> bool:
+    """Returns whether an export is running the model in this thread."""
+    return _handler.get() is not None
+
+
 @contextmanager
 def intercepting(handler: Callable[..., object]) -> Iterator[None]:
     """Turns each lookup in the block into `handler(forward, module, *args, **kwargs)`."""

@@ -28,6 +28,9 @@ from downpour.nn._stamp import Stamp
 
 _Module = TypeVar("_Module", bound="EmbeddingModule")
 
+#: Rows of a converted table, by their index in its `weight`.
+RowIds = range | Keys
+
 
 class TableDefinition(NamedTuple):
     name: str
@@ -268,6 +271,9 @@ class RowSource(Protocol):
     ) -> list[Found]:
         """Fetches the rows of all groups in one round trip. A table may appear only once."""
 
+    def read_rows(self, module: "EmbeddingModule", ids: RowIds) -> Tensor:
+        """Returns `[len(ids), dim]` rows of the job's model, which the caller must not change."""
+
     def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
         """Returns the lengths of bags on the device, if they have come with the rows."""
 
@@ -363,6 +369,14 @@ class EmbeddingModule(nn.Module):
     def _lookup(self, groups: Sequence[Sequence[Request]], argument: str) -> list[Found]:
         return self.require_source().lookup(self, groups, argument)
 
+    def read_rows(self, ids: RowIds) -> Tensor:
+        """Returns rows of a converted table on the CPU, which the caller must not change."""
+        has_job = any((self.row_source, self.copied_from, self.loaded_stamp))
+        if has_job or self.initial_rows is None:
+            return self.require_source().read_rows(self, ids)
+        rows = slice(ids.start, ids.stop) if isinstance(ids, range) else torch.from_numpy(ids)
+        return self.initial_rows.values[rows]
+
     def _count_samples(self, samples: int) -> None:
         if self.row_source is not None and self.training and torch.is_grad_enabled():
             self.row_source.count_samples(self, samples)
@@ -376,8 +390,8 @@ class EmbeddingModule(nn.Module):
         if name in ("weight", "num_embeddings"):
             raise AttributeError(
                 f"{type(self).__name__} has no {name}, because its rows are on the servers; pass "
-                "`init=` to initialize them, and use job.table(name) to read or write them. If the "
-                "model needs the whole table, add it to the `exclude` of downpour.convert"
+                "`init=` to initialize them, and use job.table(name) to read or write them. Only a "
+                "table from downpour.convert has a size"
             )
         return super().__getattr__(name)
 
