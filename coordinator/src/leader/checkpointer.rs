@@ -307,7 +307,7 @@ fn due(
         || is_epoch_checkpoint_due(job, task_queue, schedule.every_epochs, now_ms)
         || (schedule.is_enabled() && is_final_checkpoint_due(job, task_queue, now_ms));
     let begin = Action::Start { incremental: schedule.full_every != 1 };
-    (due && !job.view.variables.is_empty()).then_some(begin)
+    (due && !job.view.variables.is_empty() && !job.has_lost_dense_weights()).then_some(begin)
 }
 
 async fn execute(

@@ -2,9 +2,12 @@
 //!
 //! Workers wait at the barrier until all shards are saved. The checkpoint therefore contains no
 //! partial push, and its task queue matches its rows exactly.
+//!
+//! While a process group holds the dense weights, every checkpoint has a barrier (8.18).
 
 use std::sync::Arc;
 
+use downpour_checkpoint::manifest::DENSE_HOLDER_PROPERTY;
 use downpour_core::cluster::checkpoint::BarrierState;
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::consistency::Consistency;
@@ -12,6 +15,15 @@ use downpour_proto::convert::lifecycle::claim_records;
 use downpour_proto::v1;
 
 use super::{Cluster, Job, Outcome, Rejection, Reply, State};
+
+/// The timeout of a barrier that nobody has asked for. A process group reaches it only with its
+/// next step, and must then store its dense weights.
+pub(super) const GROUP_BARRIER_TIMEOUT_MS: u64 = 60 * 60 * 1000;
+
+/// Why a job whose dense weights are lost cannot be saved.
+pub(super) const DENSE_WEIGHTS_LOST: &str = "a process group has ended without storing its dense \
+    weights, so they do not belong to the rows; run its program again, which returns to the last \
+    checkpoint";
 
 impl State {
     /// Records that a session has finished its started work and waits at this checkpoint's barrier.
@@ -37,7 +49,14 @@ impl State {
         let job = self.job_mut(id);
         let Some(open) = &mut job.checkpoints.open else { return };
         open.awaited.retain(|awaited| *awaited != session.0);
-        if open.awaited.is_empty() {
+        if !open.awaited.is_empty() {
+            return;
+        }
+        if job.is_dense_held() {
+            job.view_mut().version = version;
+            let now_ms = self.now_ms;
+            self.abort_checkpoint(id, DENSE_WEIGHTS_LOST, Some(now_ms));
+        } else {
             job.set_barrier(BarrierState::Complete, version);
             self.capture(id);
         }
@@ -91,6 +110,21 @@ impl Cluster {
 }
 
 impl Job {
+    /// Returns true if a process group has newer dense weights than the servers.
+    pub(super) fn is_dense_held(&self) -> bool {
+        self.properties.contains_key(DENSE_HOLDER_PROPERTY)
+    }
+
+    /// Returns true if that group has ended, so that no checkpoint could have a whole model.
+    pub(crate) fn has_lost_dense_weights(&self) -> bool {
+        let is_worker = |session: u64| {
+            let open = self.sessions.get(&SessionId(session));
+            open.is_some_and(|open| open.kind == v1::SessionKind::Worker)
+        };
+        let holder = self.properties.get(DENSE_HOLDER_PROPERTY);
+        holder.is_some_and(|holder| !holder.parse::<u64>().is_ok_and(is_worker))
+    }
+
     /// Returns the barrier state of the open checkpoint.
     pub(super) fn barrier(&self) -> BarrierState {
         self.view.requests.checkpoint.as_ref().map_or(BarrierState::None, |spec| spec.barrier)

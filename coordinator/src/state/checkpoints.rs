@@ -16,6 +16,7 @@ use downpour_core::routing::ShardRoute;
 use downpour_proto::{convert, v1};
 use prost::Message as _;
 
+use super::barriers::{DENSE_WEIGHTS_LOST, GROUP_BARRIER_TIMEOUT_MS};
 use super::deletions::CheckpointRef;
 use super::jobs::check_version;
 use super::locations::digest;
@@ -48,6 +49,10 @@ impl State {
         let job = self.job(id)?;
         let shards = job.view.spec.shards as usize;
         job.check_may_begin_checkpoint(barrier_timeout_ms > 0)?;
+        let barrier_timeout_ms = match barrier_timeout_ms {
+            0 if job.is_dense_held() => GROUP_BARRIER_TIMEOUT_MS,
+            requested => requested,
+        };
         if new_shards > 0 {
             job.check_reshard(new_shards)?;
         }
@@ -335,11 +340,16 @@ fn first_route() -> ShardRoute {
 }
 
 impl Job {
-    /// Rejects a new checkpoint while another one is in progress, unless that one gives way.
+    /// Rejects a new checkpoint that would lack the dense weights, or while another one is in
+    /// progress and does not give way.
     pub(crate) fn check_may_begin_checkpoint(&self, has_barrier: bool) -> Result<(), Rejection> {
+        if self.has_lost_dense_weights() {
+            let problem = format!("job {:?}: {DENSE_WEIGHTS_LOST}", self.view.spec.name);
+            return Err(Rejection::FailedPrecondition(problem));
+        }
         let Some(open) = &self.view.requests.checkpoint else { return Ok(()) };
         // A worker that waits for its own checkpoint would never reach the barrier.
-        if open.barrier == BarrierState::Awaited && !has_barrier {
+        if open.barrier == BarrierState::Awaited && !has_barrier && !self.is_dense_held() {
             return Ok(());
         }
         Err(Rejection::Conflict(format!(

@@ -35,6 +35,10 @@ pub const BEST_PROPERTY: &str = "best-validation";
 /// it.
 pub const DESCRIPTION_PROPERTY: &str = "features/0";
 
+/// The key of the job property that names the session whose process group has newer dense weights
+/// than the servers. No checkpoint has it.
+pub const DENSE_HOLDER_PROPERTY: &str = "dense-holder";
+
 /// Returns the value of [`BEST_PROPERTY`] for a validation phase of the training data `data`.
 #[must_use]
 pub fn validation_id(data: &str, phase: u64) -> String {

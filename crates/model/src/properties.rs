@@ -14,7 +14,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
 
-use downpour_checkpoint::manifest::{BEST_PROPERTY, DESCRIPTION_PROPERTY, Manifest};
+use downpour_checkpoint::manifest::{
+    BEST_PROPERTY, DENSE_HOLDER_PROPERTY, DESCRIPTION_PROPERTY, Manifest,
+};
 use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_features::drift::InputProfile;
@@ -64,6 +66,9 @@ pub static RUN_FILES: Attached<FileIds> =
 /// best score. The validator sets it before it takes the checkpoint, because the task queue records
 /// that checkpoint only afterward.
 pub static BEST_VALIDATION: Property<String> = Property::plain(BEST_PROPERTY);
+/// The session of rank 0 of a process group, from before the group's first step until it has stored
+/// its dense weights. The coordinators take no checkpoint meanwhile.
+pub static DENSE_HOLDER: Property<u64> = Property::plain(DENSE_HOLDER_PROPERTY);
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Property<u64> = Property::plain("last-import");
 

@@ -1,5 +1,6 @@
 //! Tests of checkpoint barriers.
 
+use downpour_checkpoint::manifest::DENSE_HOLDER_PROPERTY;
 use downpour_core::cluster::checkpoint::BarrierState;
 
 use super::checkpoints::{ended, saved, start_in};
@@ -18,6 +19,15 @@ fn start_with_barrier(name: &str) -> Command {
 impl Machine {
     fn reach_barrier(&mut self, session: SessionId, name: &str) {
         self.apply_ok(Command::ReachBarrier(JOB, session, name.into()));
+    }
+
+    fn set_dense_holder(&mut self, holder: Option<SessionId>) {
+        let change = crate::state::command::PropertyChange {
+            key: DENSE_HOLDER_PROPERTY.into(),
+            value: holder.map_or_else(String::new, |session| session.0.to_string()),
+            expected: None,
+        };
+        self.apply(Command::SetProperty(JOB, change)).unwrap();
     }
 
     /// Returns the barrier state, after checking that the state survives a snapshot.
@@ -68,6 +78,33 @@ fn barrier_waits_for_all_workers_and_then_all_shards() {
         BarrierState::Awaited,
         "the next barrier also waits for session {joined}"
     );
+}
+
+#[test]
+fn every_checkpoint_waits_for_the_holder_of_dense_weights() {
+    let (mut machine, _) = Machine::with_job(1, 1);
+    let holder = machine.open(JOB);
+    machine.set_dense_holder(Some(holder));
+    machine.apply_ok(start_in("file:///x", "a"));
+    assert_eq!(machine.barrier_state(), BarrierState::Awaited);
+    assert!(machine.apply(start_in("file:///x", "b")).is_err(), "the barrier does not give way");
+    machine.set_dense_holder(None);
+    machine.reach_barrier(holder, "a");
+    machine.apply_ok(saved("a", 1, 9));
+    let manifest = machine.state.cluster().job(JOB).unwrap().manifest().unwrap();
+    assert!(!manifest.properties.contains_key(DENSE_HOLDER_PROPERTY));
+}
+
+#[test]
+fn job_whose_dense_weights_are_lost_is_not_saved() {
+    let (mut machine, _) = Machine::with_job(1, 1);
+    let holder = machine.open(JOB);
+    machine.set_dense_holder(Some(holder));
+    machine.apply_ok(start_in("file:///x", "a"));
+    machine.close(JOB, holder);
+    assert_eq!(machine.barrier_state(), BarrierState::None);
+    assert!(machine.failure().contains("without storing its dense weights"));
+    assert!(machine.apply(start_in("file:///x", "b")).is_err());
 }
 
 #[test]
