@@ -18,6 +18,7 @@ mod data;
 mod error;
 mod events;
 mod export;
+mod group;
 mod job;
 mod loader;
 mod location;
@@ -86,6 +87,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<events::StepRows>()?;
     module.add_class::<events::ValidationDue>()?;
     module.add_class::<export::Scratch>()?;
+    module.add_class::<group::Group>()?;
     module.add_class::<job::Job>()?;
     module.add_class::<job::ModelVersion>()?;
     module.add_class::<loader::Loop>()?;

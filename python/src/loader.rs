@@ -19,7 +19,7 @@ use crate::error::usage;
 use crate::events::{Event, Loaded, LoopEnd, ValidationDue};
 use crate::job::{ComputationIn, Job, Shared, to_computation};
 use crate::spec::Json;
-use crate::wait::{Local, wait};
+use crate::wait::{Local, wait, wait_polling};
 
 /// The arguments of `Job.loader`.
 #[derive(FromPyObject)]
@@ -291,6 +291,22 @@ impl Loop {
     ) -> PyResult<Bound<'py, PyAny>> {
         let computation = to_computation(computation);
         self.with(py, move |running, shared| running.receive(shared, &computation))?.into_object(py)
+    }
+
+    /// Like [`Loop::receive`], but calls `on_wait` many times a second while there is no event.
+    fn receive_polling<'py>(
+        &self,
+        py: Python<'py>,
+        computation: ComputationIn<'py>,
+        on_wait: &Bound<'py, PyAny>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let computation = to_computation(computation);
+        let owned = self.0.get(py)?.clone();
+        let receive = move || {
+            let event = owned.running.lock().receive(&owned.shared, &computation);
+            owned.shared.explain(event)
+        };
+        wait_polling(py, receive, || on_wait.call0().map(drop))?.into_object(py)
     }
 
     /// Returns true if this training loop continues one that was left before its end.

@@ -39,7 +39,7 @@ use crate::push::encode::Encoder;
 use crate::push::outbox::Coverage;
 use crate::push::pusher::{Accepted, Input, Pusher};
 use crate::push::{PushBatch, PushTicket, RolledBack};
-use crate::session::barrier::{BarrierTask, WorkGuard, WorkTracker};
+use crate::session::barrier::{BarrierTask, WorkTracker};
 use crate::transport::meter::{Meter, Traffic};
 use crate::transport::servers::{Servers, Transport};
 use crate::{Coordinators, Error, RejectionKind};
@@ -345,53 +345,6 @@ impl Session {
     #[must_use]
     pub fn ended(&self) -> Option<Error> {
         self.0.ended.borrow().clone()
-    }
-
-    /// Returns true if an operator has paused the job, so that this worker should not start another
-    /// step. Pulls and pushes still work. Returns false once the session has ended.
-    #[must_use]
-    pub fn paused(&self) -> bool {
-        let is_active_worker =
-            self.0.options.kind == v1::SessionKind::Worker && self.ended().is_none();
-        is_active_worker && self.state().view.requests.paused
-    }
-
-    /// Waits until the job is neither paused nor at a checkpoint barrier, or the session ends.
-    pub async fn resumed(&self) {
-        self.until(|requests| !requests.paused && requests.barrier().is_none()).await;
-    }
-
-    /// Starts a unit of work, such as several pushes, a round or a task, that a barrier checkpoint
-    /// must include entirely or not at all.
-    ///
-    /// Waits while the session is at a barrier. The session reaches the next barrier once all
-    /// guards are dropped and all pushes are acknowledged, so a single push needs no guard.
-    ///
-    /// # Errors
-    /// Fails if the session has ended.
-    pub async fn start_work(&self) -> Result<WorkGuard, Error> {
-        let mut ended = self.0.ended.subscribe();
-        let end_reason = Error::SessionClosed(self.0.id);
-        tokio::select! {
-            biased;
-            end = ended.wait_for(Option::is_some) => Err(end.ok().and_then(|end| end.clone()).unwrap_or(end_reason)),
-            guard = self.0.work.start() => guard.ok_or(end_reason),
-        }
-    }
-
-    /// Returns true if a checkpoint barrier is requested. The caller should then finish its
-    /// [current work](Session::start_work) and start no more. Returns false once the session has
-    /// ended.
-    #[must_use]
-    pub fn barrier_requested(&self) -> bool {
-        let is_active_worker =
-            self.0.options.kind == v1::SessionKind::Worker && self.ended().is_none();
-        is_active_worker && self.state().view.requests.barrier().is_some()
-    }
-
-    /// Waits until a checkpoint barrier is requested or the session ends.
-    pub async fn wait_for_barrier_request(&self) {
-        self.until(|requests| requests.barrier().is_some()).await;
     }
 
     async fn until(&self, condition: impl Fn(&JobRequests) -> bool) {

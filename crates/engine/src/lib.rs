@@ -110,7 +110,7 @@ pub use tasks::StartPosition;
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
     BatchRows, BestScore, Computation, DenseValues, DenseWeights, EvaluateBuilder, Evaluation,
-    Event, Feed, Found, GradientStats, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite,
+    Event, Feed, Found, GradientStats, Group, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite,
     Parameters, Passes, Plateau, Position, Received, Sharing, Staleness, Step, StepState, Steps,
     Timing, TrainBuilder, Validation, ValidationSummary,
 };

@@ -11,6 +11,7 @@ mod early_stopping;
 mod epoch_progress;
 mod evaluate;
 mod feed;
+mod group;
 mod join;
 mod loss_check;
 mod manual;
@@ -57,6 +58,7 @@ pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
 use epoch_progress::EpochProgress;
 pub use evaluate::{EvaluateBuilder, Evaluation};
 pub use feed::Feed;
+pub use group::Group;
 use loss_check::LossCheck;
 pub use manual::ManualLoop;
 use metrics_log::MetricsLogger;
@@ -402,7 +404,10 @@ impl Steps {
         let checked = (data.clone(), job.warning_log().clone());
         let losses = LossCheck::new(layout.schema.labels(), data.options().labels);
         let ahead = options.depth.unwrap_or(1) + 1;
-        let prepared = reader::start(checked, layout, read_options, assignment, ahead, progress)?;
+        // Rank 0 of a process group reads for all ranks, and each pulls the rows of its own part.
+        let prefetches = tasks.is_none() || !job.session().is_in_group();
+        let prepared =
+            reader::start(checked, layout, read_options, assignment, ahead, progress, prefetches)?;
         let input = Input { prepared, data: Some((data, losses)), tasks: tasks.clone() };
         let started = Self::run(job, options, input, metrics, start_position);
         // The reader would wait for a task forever.

@@ -38,6 +38,7 @@ impl Sessions {
         let job = Job::Create(coordinators.job(name).await?.spec);
         let session = Session::open(coordinators, &job, self.options.clone()).await?;
         session.inherit_rolled_back(self.current().rolled_back());
+        session.set_in_group(self.current().is_in_group());
         let mut link = Box::new(Link { session, next: OnceLock::new() });
         while let Err(refused) = self.last().next.set(link) {
             link = refused;

@@ -43,6 +43,19 @@ impl Cluster {
     }
 }
 
+impl Checkpointer {
+    /// Goes along if the loop of another worker returns the job to its best model, or has done so.
+    pub(crate) fn follow_best_model(&self) -> Result<()> {
+        let connection = &self.connection;
+        let status = connection.status()?;
+        if !is_due(&status) && status::id(&status) == connection.session().job() {
+            return Ok(());
+        }
+        let coordinators = connection.cluster().coordinators();
+        connection.rejoin_after(replacement::restore_best(coordinators, &connection.job_name()))
+    }
+}
+
 /// The best model of a job on the data of one training loop.
 pub(crate) struct BestModel {
     checkpointer: Checkpointer,

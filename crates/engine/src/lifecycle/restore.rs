@@ -5,7 +5,9 @@ use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
 use downpour_core::routing::shard_of;
+use downpour_core::setting::Setting;
 use downpour_model::claims::require_finished;
+use downpour_model::properties::DENSE_HOLDER;
 use downpour_proto::v1::{self, Obstacle, replace_job_request::Goal};
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +77,37 @@ impl Checkpointer {
         })
     }
 
+    /// Returns the checkpoint that the job must return to before it trains on, if an earlier
+    /// process group has not stored its dense weights.
+    ///
+    /// # Errors
+    /// Fails if the job has no checkpoint to return to.
+    pub fn recovery_checkpoint(&self) -> Result<Option<CheckpointId>> {
+        let session = self.connection.session();
+        let status = self.connection.status()?;
+        if DENSE_HOLDER.get(&status.properties)?.is_none_or(|holder| holder == session.id().0) {
+            return Ok(None);
+        }
+        let job = self.connection.job_name();
+        let checkpoints = status.checkpoints.unwrap_or_default();
+        let latest = match &self.options {
+            Some(own) => checkpoints.location(&own.to).and_then(|own| own.complete.clone()),
+            None => checkpoints.complete,
+        };
+        if let Some(latest) = latest {
+            return Ok(Some(CheckpointId { uri: latest.uri, job, name: latest.checkpoint }));
+        }
+        let Some(restore) = session.state().view.requests.restore.clone() else {
+            return Err(Error::usage(format!(
+                "a process group has trained job {job:?} without storing its dense weights, and \
+                 no checkpoint has them; if that group has ended, start over with {}, and set {}",
+                Setting::Fresh,
+                Setting::Checkpoints
+            )));
+        };
+        Ok(Some(CheckpointId { uri: restore.uri, job: restore.job, name: restore.checkpoint }))
+    }
+
     /// See [`Job::restore`](crate::Job::restore). `is_starting` is true if this process has not
     /// trained yet.
     pub(crate) fn restore(&self, checkpoint: &CheckpointId, is_starting: bool) -> Result<()> {
@@ -83,6 +116,8 @@ impl Checkpointer {
         let cluster = self.connection.cluster();
         self.connection.wait_for_pushes()?;
         cluster.block_on_interruptible(verify(checkpoint))?;
+        // The sessions of a killed process group would pass for workers that have restored it.
+        let is_starting = is_starting && self.connection.properties().get(DENSE_HOLDER)?.is_none();
         let request = self.request_for(checkpoint.clone(), is_starting);
         let outcome = self.connection.rejoin_after(cluster.coordinators().replace_job(request));
         let state = self.connection.session().state();

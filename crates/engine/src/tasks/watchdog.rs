@@ -103,7 +103,9 @@ impl Tasks {
         loop {
             sleep(CHECK_INTERVAL).await;
             // In a job with clocks, the others wait for this worker's step and not for its tasks.
-            if !session.paused() && !session.state().view.consistency.has_clocks() {
+            // So do the ranks of a process group.
+            let is_awaited = session.state().view.consistency.has_clocks() || session.is_in_group();
+            if !session.paused() && !is_awaited {
                 self.close_if_stalled();
             }
         }

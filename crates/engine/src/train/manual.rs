@@ -40,6 +40,8 @@ pub struct ManualLoop {
     /// `None` if the workers run in lockstep, or the others wait for a validation.
     ramp: Option<Ramp>,
     clock: u64,
+    /// The job's progress through its data in epochs, if another process reads the data.
+    pub(super) epoch: f32,
     /// True until the first push.
     adopt_job_clock: bool,
     dense: DenseCache,
@@ -66,6 +68,16 @@ impl Job {
         self.log_loop_start(clock, None);
         let every = super::TrainBuilder::LOG_EVERY_DEFAULT;
         Ok((MetricsLogger::new((None, false), every, self, (clock, samples), None)?, clock))
+    }
+
+    /// Starts a loop on batches that rank 0 of a process group reads. That rank's loop has prepared
+    /// the job.
+    pub(super) fn following_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
+        let TrainProgress { clock, samples } = self.loops().progress();
+        let every = super::TrainBuilder::LOG_EVERY_DEFAULT;
+        let metrics = MetricsLogger::new((None, false), every, self, (clock, samples), None)?;
+        self.loops().read_job_progress()?;
+        ManualLoop::new(self, metrics, on_nonfinite, clock)
     }
 
     /// Starts a loop that trains the variables defined so far on data that the caller supplies.
@@ -101,6 +113,7 @@ impl ManualLoop {
             clocks: Clock::new(job.session()),
             grant: None,
             clock,
+            epoch: 0.0,
             adopt_job_clock: true,
             dense: job.session().dense_cache(&dense)?,
             pulled: Arc::default(),
@@ -192,7 +205,7 @@ impl ManualLoop {
             self.context.metrics.lock().set_start_clock(self.clock);
         }
         let batch = &Encoded::default();
-        let source = GradientSource { clock: self.clock, progress: 0.0, samples, batch };
+        let source = GradientSource { clock: self.clock, progress: self.epoch, samples, batch };
         span.int("downpour.step", self.clock).int("downpour.samples", samples);
         let buffers = self.context.buffer_changes(&dense_gradients);
         let checked = self.context.check(source, loss, table_gradients, dense_gradients);

@@ -583,7 +583,9 @@ impl Push {
             variable: *variable,
             floats: gradients.into(),
         });
-        let marks_all = is_marked && self.covered.is_group;
+        // A batch that a process group trained again would reach its dense weights twice.
+        let is_of_ranks = session.is_in_group() && !self.covered.steps.is_empty();
+        let marks_all = is_marked && (self.covered.is_group || is_of_ranks);
         let batch = PushBatch {
             marked_shards: if marks_all { MarkedShards::All } else { MarkedShards::None },
             clock: self.clock,

@@ -53,7 +53,7 @@ pub(crate) enum Assignment {
 }
 
 /// Starts the reader thread. It stops at the end of the data, on an error, or when the receiver is
-/// dropped.
+/// dropped. Unless it `prefetches`, the steps come without rows.
 pub(crate) fn start(
     (check, warnings): (Arc<DataCheck>, Warnings),
     layout: Arc<Layout>,
@@ -61,12 +61,23 @@ pub(crate) fn start(
     assignment: Assignment,
     ahead: usize,
     progress: EpochProgress,
+    prefetches: bool,
 ) -> Result<mpsc::Receiver<Result<ReaderEvent>>> {
     let (send, receive) = mpsc::channel(ahead);
     let dataset = check.dataset().clone();
     let progress = progress.into();
     let started = Cell::new(SystemTime::now());
-    let reader = Reader { dataset, check, warnings, layout, read_options, send, progress, started };
+    let reader = Reader {
+        dataset,
+        check,
+        warnings,
+        layout,
+        read_options,
+        send,
+        progress,
+        started,
+        prefetches,
+    };
     let read = move || {
         downpour_platform::platform().lower_thread_priority(NICE);
         let ended = catch_panic(|| match assignment {
@@ -131,6 +142,7 @@ struct Reader {
     progress: RefCell<EpochProgress>,
     /// When the reader started on its current batch.
     started: Cell<SystemTime>,
+    prefetches: bool,
 }
 
 impl Reader {
@@ -209,7 +221,12 @@ impl Reader {
     }
 
     fn prepare(&self, encoded: Encoded) -> PreparedBatch {
-        PreparedBatch::new(&self.layout, encoded, self.started.get())
+        if self.prefetches {
+            return PreparedBatch::new(&self.layout, encoded, self.started.get());
+        }
+        let without_keys =
+            PreparedBatch::new(&self.layout, encoded.empty_like(), self.started.get());
+        PreparedBatch { encoded, ..without_keys }
     }
 
     fn read_task(

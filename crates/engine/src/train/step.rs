@@ -63,7 +63,7 @@ pub struct Step {
     number: u64,
     epoch: u64,
     /// The progress through the data before this step, in epochs.
-    progress: f32,
+    pub(super) progress: f32,
     pub(super) place: Option<BatchPlace>,
     /// The records that the step's push names. By default, they are those of its batch.
     pub(super) covered: Covered,
@@ -152,7 +152,10 @@ impl Context {
             open: if metrics.is_some() { job.loops().open_steps().clone() } else { Arc::default() },
             metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
             losses: Mutex::default(),
-            dense: job.variables().dense_variables(),
+            dense: match job.session().is_in_group() {
+                true => Vec::new(),
+                false => job.variables().dense_variables(),
+            },
             optimizers: job.optimizers().clone(),
             skipped: Mutex::default(),
             in_flight: job.in_flight().clone(),

@@ -207,6 +207,8 @@ impl StepState {
     #[must_use]
     pub fn new(job: Job, dense: Vec<VariableId>, on_nonfinite: OnNonFinite) -> Self {
         let rows = HashMap::new();
+        // Those of a process group do not travel in steps.
+        let dense = if job.session().is_in_group() { Vec::new() } else { dense };
         Self {
             rows,
             dense,
@@ -344,13 +346,38 @@ impl StepState {
 
     /// Moves the parameters of a loader's step to where lookups find them, and returns a copy.
     pub fn load(&mut self, step: &mut Step) -> Parameters {
-        let rows = BatchRows::new(step);
+        // The batches that rank 0 of a process group reads come without rows.
+        let has_rows = step.rows.iter().any(|rows| !rows.keys.is_empty());
+        let is_divided = self.job.session().is_in_group() && !has_rows;
+        let rows = if is_divided { BatchRows::default() } else { BatchRows::new(step) };
         self.rows =
             step.rows.drain(..).map(|rows| (rows.table.name().into(), rows.into())).collect();
         let dense = step.weights.take().and_then(|weights| {
             self.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
         });
         Parameters { rows, dense }
+    }
+
+    /// Returns the job's progress through its data before the loader's current step, in epochs.
+    #[must_use]
+    pub fn epoch_progress(&self) -> f32 {
+        self.step.as_ref().map_or(0.0, |step| step.progress)
+    }
+
+    /// Prepares for a part of a batch that rank 0 of a process group has read. The learning rates
+    /// follow that rank's [progress](StepState::epoch_progress) and plateaus.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable.
+    pub fn follow(&mut self, epoch: f32, plateau_scale: f32) -> Result<()> {
+        self.forget_rows();
+        self.job.optimizers().set_plateau_scale(plateau_scale);
+        let manual = match &mut self.manual {
+            Some(manual) => manual,
+            empty => empty.insert(self.job.following_loop(self.on_nonfinite)?),
+        };
+        manual.epoch = epoch;
+        Ok(())
     }
 
     /// Records that the loader's current batch does not reach the program.
