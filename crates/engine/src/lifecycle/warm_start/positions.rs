@@ -81,7 +81,7 @@ impl Positions {
         if repeats_rows {
             tracing::warn!(
                 "{} was saved during a round in hybrid mode, so its tables get the batches of that \
-                 round a second time; to avoid that, warm-start from a checkpoint with a barrier",
+                 round a second time; to avoid that, warm-start from one saved after training",
                 source.name()
             );
         }

@@ -33,9 +33,10 @@ A checkpoint in the same location as the job's scheduled checkpoints counts towa
 limit and is eventually deleted. Use --to with another location to keep it.
 
 With --barrier, workers finish their started tasks (or their current step, if they read their own \
-data) and wait until every shard is stored. The checkpoint then contains no partial push, and a \
-restore repeats only the work of workers that had stopped or died. If a worker does not reach the \
-barrier in time, the checkpoint is aborted and the error names that worker.")]
+data or train in sync or hybrid mode) and wait until every shard is stored. The checkpoint then \
+contains no partial push, and a restore repeats only the work of workers that had stopped or \
+died. If a worker does not reach the barrier in time, the checkpoint is aborted and the error \
+names that worker.")]
 pub(crate) struct Args {
     /// Job name
     job: String,
