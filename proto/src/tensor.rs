@@ -170,21 +170,19 @@ pub fn put_floats(out: &mut BytesMut, values: &[f32]) {
 /// # Errors
 /// Fails unless `bytes` contains exactly `out.len()` floats.
 pub fn get_floats(field: &'static str, bytes: &[u8], out: &mut [f32]) -> Result<(), Invalid> {
-    if bytes.len() != out.len() * FLOAT_BYTES {
-        return Err(Invalid::new(
-            field,
-            format!("has {} bytes, expected {}", bytes.len(), out.len() * FLOAT_BYTES),
-        ));
+    let expected = size_of_val(out);
+    if bytes.len() != expected || get_values(bytes, Encoding::Exact, out.len(), out).is_none() {
+        return Err(Invalid::new(field, format!("has {} bytes, expected {expected}", bytes.len())));
     }
-    get_values(bytes, Encoding::Exact, out.len(), out);
     Ok(())
 }
 
 /// Encodes rows or a block of `dim` little-endian f32 values into an outgoing buffer.
 pub fn put_encoded(out: &mut BytesMut, encoding: Encoding, floats: &[u8], dim: usize) {
     let start = out.len();
-    out.resize(start + floats.len() / (dim * FLOAT_BYTES) * encoding.row_bytes(dim), 0);
-    encoding.encode(floats, dim, &mut out[start..]);
+    out.resize(start + floats.len() / (dim * FLOAT_BYTES) * encoding.row_bytes_max(dim), 0);
+    let written = encoding.encode(floats, dim, &mut out[start..]);
+    out.truncate(start + written);
 }
 
 /// Appends rows or a block of `dim` floats to an outgoing buffer.
@@ -196,18 +194,20 @@ pub fn put_values(out: &mut BytesMut, encoding: Encoding, values: &[f32], dim: u
     }
 }
 
-/// Decodes rows or a block of `dim` floats.
-///
-/// # Panics
-/// May panic unless `bytes` contains `out.len()` values.
-pub fn get_values(bytes: &[u8], encoding: Encoding, dim: usize, out: &mut [f32]) {
+/// Fills `out` with rows or a block of `dim` floats from the start of `bytes`. Returns the number
+/// of bytes read, or `None` if there are too few.
+#[must_use]
+pub fn get_values(bytes: &[u8], encoding: Encoding, dim: usize, out: &mut [f32]) -> Option<usize> {
     if encoding.is_compressed() {
-        encoding.decode(bytes, dim, bytemuck::cast_slice_mut(out));
-    } else if cfg!(target_endian = "little") {
+        return encoding.decode(bytes, dim, bytemuck::cast_slice_mut(out));
+    }
+    let bytes = bytes.get(..size_of_val(out))?;
+    if cfg!(target_endian = "little") {
         bytemuck::cast_slice_mut(out).copy_from_slice(bytes);
     } else {
         out.iter_mut().zip(floats(bytes)).for_each(|(out, float)| *out = float);
     }
+    Some(bytes.len())
 }
 
 /// Appends the selected rows of a matrix with `dim` columns to an outgoing buffer.
@@ -245,10 +245,11 @@ pub fn put_rows(
     }
 }
 
-/// Decodes rows into the selected rows of a matrix with `dim` columns.
+/// Decodes rows from the start of `bytes` into the selected rows of a matrix with `dim` columns.
+/// Returns the number of bytes read.
 ///
 /// # Errors
-/// Fails unless `bytes` contains exactly as many rows as are selected.
+/// Fails if `bytes` contains fewer rows than are selected.
 ///
 /// # Panics
 /// Panics if a position is out of bounds.
@@ -259,40 +260,34 @@ pub fn get_rows(
     dim: usize,
     selection: &RowSelection<'_>,
     matrix: &mut [f32],
-) -> Result<(), Invalid> {
-    let row_bytes = encoding.row_bytes(dim);
-    if bytes.len() != selection.len() * row_bytes {
-        let problem = format!(
-            "has {} bytes, which is the wrong length for {} rows",
-            bytes.len(),
-            selection.len()
-        );
-        return Err(Invalid::new(field, problem));
-    }
+) -> Result<usize, Invalid> {
+    let too_short = || {
+        let rows = selection.len();
+        Invalid::new(field, format!("has {} bytes, which is too few for {rows} rows", bytes.len()))
+    };
     let positions = match selection {
         RowSelection::Range(range) => {
-            get_values(bytes, encoding, dim, &mut matrix[range.start * dim..range.end * dim]);
-            return Ok(());
+            let rows = &mut matrix[range.start * dim..range.end * dim];
+            return get_values(bytes, encoding, dim, rows).ok_or_else(too_short);
         }
         RowSelection::At(positions) => *positions,
     };
-    match (bytes.as_chunks::<64>(), dim, encoding) {
-        ((from, []), 16, Encoding::Exact) if cfg!(target_endian = "little") => {
-            for (at, (row, &position)) in from.iter().zip(positions).enumerate() {
-                prefetch_row(matrix, dim, positions, at);
-                let (rows, _) = matrix.as_chunks_mut::<16>();
-                bytemuck::bytes_of_mut(&mut rows[position as usize]).copy_from_slice(row);
-            }
+    if (dim, encoding) == (16, Encoding::Exact) && cfg!(target_endian = "little") {
+        let from = bytes.as_chunks::<64>().0.get(..positions.len()).ok_or_else(too_short)?;
+        for (at, (row, &position)) in from.iter().zip(positions).enumerate() {
+            prefetch_row(matrix, dim, positions, at);
+            let (rows, _) = matrix.as_chunks_mut::<16>();
+            bytemuck::bytes_of_mut(&mut rows[position as usize]).copy_from_slice(row);
         }
-        _ => {
-            let rows = bytes.chunks_exact(row_bytes).zip(positions);
-            for (at, (row, &position)) in rows.enumerate() {
-                prefetch_row(matrix, dim, positions, at);
-                get_values(row, encoding, dim, &mut matrix[position as usize * dim..][..dim]);
-            }
-        }
+        return Ok(size_of_val(from));
     }
-    Ok(())
+    let mut read = 0;
+    for (at, &position) in positions.iter().enumerate() {
+        prefetch_row(matrix, dim, positions, at);
+        let row = &mut matrix[position as usize * dim..][..dim];
+        read += get_values(&bytes[read..], encoding, dim, row).ok_or_else(too_short)?;
+    }
+    Ok(read)
 }
 
 /// Prefetch distance, in bytes. A shard's rows are too scattered for the hardware prefetcher.
@@ -364,7 +359,8 @@ mod tests {
     #[test]
     fn range_and_position_selections_encode_identically() {
         let keys = [7, 8, 9, 10u64];
-        let matrix = (0..12).map(|at| at as f32).collect::<Vec<_>>();
+        // The last selected row is uneven.
+        let matrix = [0.0, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8e4, 9.0, 10.0, 11.0];
         let range = RowSelection::Range(0..4).part(1..3);
         assert_eq!(
             (range.clone(), RowSelection::At(&[0, 1, 2, 3]).part(1..3)),
@@ -377,8 +373,10 @@ mod tests {
                 put_keys_at(&mut names, &keys, selection);
                 put_rows(&mut rows, encoding, &matrix, 3, selection);
                 let mut back = vec![-1.0; 12];
-                get_rows("rows", &rows, encoding, 3, selection, &mut back).unwrap();
-                assert!(get_rows("rows", &rows[1..], encoding, 3, selection, &mut back).is_err());
+                let truncated = &rows[..rows.len() - 1];
+                assert!(get_rows("rows", truncated, encoding, 3, selection, &mut back).is_err());
+                let read = get_rows("rows", &rows, encoding, 3, selection, &mut back).unwrap();
+                assert_eq!(read, rows.len());
                 (names, rows, back)
             };
             assert_eq!(sent(&range), sent(&RowSelection::At(&[1, 2])));

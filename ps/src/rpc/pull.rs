@@ -198,6 +198,11 @@ async fn pull_part(
     // A push between two acquisitions is in only some of the rows.
     pulled.state.take_if(|state| Some(state.sequence) != sequence);
     *remaining -= pulled.state.as_ref().map_or(0, |state| message::encoded_len(4, state));
+    let uneven_bytes = pulled.rows.iter().map(Bytes::len).sum::<usize>() - rows.even_bytes();
+    if uneven_bytes > 0 {
+        take_capacity("parts.rows.keys", remaining, uneven_bytes)?;
+        hosted.pulled_bytes.fetch_add(uneven_bytes as u64, Ordering::Relaxed);
+    }
     Ok(pulled)
 }
 
@@ -213,7 +218,9 @@ fn pull_dense(
     let encoding = Encoding::Weights.when(wanted.compressed);
     let (bytes, blocks) = state.dense_size(id, have, &among, encoding)?;
     take_capacity("parts.dense", remaining, bytes + blocks * NUMBER_BYTES_MAX)?;
-    Ok(state.pull_dense(id, have, &among, encoding, version)?)
+    let pulled = state.pull_dense(id, have, &among, encoding, version)?;
+    take_capacity("parts.dense", remaining, pulled.values.len() - bytes)?;
+    Ok(pulled)
 }
 
 /// Reads the rows of one part into a single buffer, incrementally.
@@ -224,8 +231,21 @@ struct Rows<'a> {
     lists: Vec<(VariableId, Keys<'a>, Encoding)>,
     /// Index of the next entry of `lists`.
     next: usize,
-    /// End offset of the values of each entry of `wanted`.
-    ends: Vec<usize>,
+    /// The shape of the values of each entry of `wanted`.
+    packs: Vec<PackShape>,
+}
+
+struct PackShape {
+    rows: usize,
+    dim: usize,
+    encoding: Encoding,
+}
+
+impl PackShape {
+    /// Returns the size of the values if they have no uneven groups.
+    fn even_bytes(&self) -> usize {
+        self.rows.saturating_mul(self.encoding.row_bytes(self.dim))
+    }
 }
 
 impl<'a> Rows<'a> {
@@ -238,7 +258,7 @@ impl<'a> Rows<'a> {
                 keys.chunks(KEYS_PER_LOCK).for_each(|keys| lists.push((table, keys, encoding)));
             }
         }
-        Rows { wanted, version, lists, next: 0, ends: Vec::with_capacity(wanted.len()) }
+        Rows { wanted, version, lists, next: 0, packs: Vec::with_capacity(wanted.len()) }
     }
 
     /// Checks the tables, and reserves space for all rows in `out`, which must be empty.
@@ -254,16 +274,17 @@ impl<'a> Rows<'a> {
             let count = wanted.keys.len() / KEY_BYTES;
             let encoding = Encoding::Weights.when(wanted.compressed);
             let first = VariableId(wanted.variable);
-            let row_bytes = state.row_bytes(first, encoding)?;
+            let dim = state.dim(first)?;
             for (table, _) in wanted.pack().starts() {
-                if state.row_bytes(table, encoding)? != row_bytes {
+                if state.dim(table)? != dim {
                     let problem = format!("tables {first} and {table} have different dimensions");
                     return Err(PartError::Invalid(Invalid::new("more_tables", problem)));
                 }
             }
-            take_capacity("parts.rows.keys", remaining, count.saturating_mul(row_bytes))?;
-            bytes += count * row_bytes;
-            self.ends.push(bytes);
+            let pack = PackShape { rows: count, dim, encoding };
+            take_capacity("parts.rows.keys", remaining, pack.even_bytes())?;
+            bytes += count * encoding.row_bytes_max(dim);
+            self.packs.push(pack);
         }
         out.reserve(bytes);
         Ok(())
@@ -283,10 +304,22 @@ impl<'a> Rows<'a> {
         Ok(self.next == self.lists.len())
     }
 
+    fn even_bytes(&self) -> usize {
+        self.packs.iter().map(PackShape::even_bytes).sum()
+    }
+
+    /// Divides the rows in `out` into their packs.
     fn finish(&self, out: &mut BytesMut) -> Vec<Bytes> {
-        let values = out.split().freeze();
-        let starts = std::iter::once(0).chain(self.ends.iter().copied());
-        starts.zip(&self.ends).map(|(start, &end)| values.slice(start..end)).collect()
+        let mut values = out.split().freeze();
+        let is_even = values.len() == self.even_bytes();
+        let take = |pack: &PackShape| {
+            if is_even {
+                return values.split_to(pack.even_bytes());
+            }
+            let len = pack.encoding.encoded_len(&values, pack.dim, pack.rows);
+            values.split_to(len.expect("this server has encoded the rows"))
+        };
+        self.packs.iter().map(take).collect()
     }
 }
 

@@ -570,19 +570,20 @@ impl ShardState {
         Ok(dense.pull(have, range, encoding, self.averaging.leads(id, version)))
     }
 
-    /// Returns the number of bytes that [`ShardState::pull_rows`] appends per key.
+    /// Returns the number of weights in a row of a table.
     ///
     /// # Errors
     /// Fails if the variable is undefined or is not a table.
-    pub fn row_bytes(&self, id: VariableId, encoding: Encoding) -> Result<usize, PullError> {
+    pub fn dim(&self, id: VariableId) -> Result<usize, PullError> {
         let variable = self.variable(id).ok_or(PullError::Unknown(id))?;
         match &variable.parameters {
-            Parameters::Table(table) => Ok(encoding.row_bytes(table.dim())),
+            Parameters::Table(table) => Ok(table.dim()),
             Parameters::Dense(_) => Err(PullError::Mismatch(id)),
         }
     }
 
-    /// Returns the number of bytes and blocks that [`ShardState::pull_dense`] would return.
+    /// Returns the number of bytes and blocks that [`ShardState::pull_dense`] would return without
+    /// uneven groups.
     ///
     /// # Errors
     /// Fails if the variable is undefined or is a table.

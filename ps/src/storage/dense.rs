@@ -324,7 +324,11 @@ impl Dense {
         let values = if is_as_stored && self.block_bytes(0) >= OWN_BUFFER_BYTES {
             newer().map(|(_, block)| Bytes::from_owner(block.weights.clone())).collect()
         } else {
-            let mut out = BytesMut::with_capacity(self.newer_size(have, range, encoding).0);
+            let (bytes, _) = self.newer_size(have, range, encoding);
+            // The encoder needs room for uneven groups while it writes a block.
+            let floats = self.spec.block_len(0);
+            let spare = encoding.row_bytes_max(floats) - encoding.row_bytes(floats);
+            let mut out = BytesMut::with_capacity(bytes + spare.min(bytes));
             let mut latest = Vec::new();
             for (number, block) in newer() {
                 let mut weights = &block.weights.0[..];

@@ -4,12 +4,13 @@
 #![no_main]
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use downpour_core::model::encoding::Encoding;
 use downpour_fuzz::{job, mutate, write_seeds};
 use downpour_proto::convert::validate;
 use downpour_proto::frame::vectored::{Gather, OWN_BUFFER_BYTES, Segments};
 use downpour_proto::frame::{self, Frame, HELLO_BYTES, Hello, Kind};
 use downpour_proto::pack::Pack;
-use downpour_proto::tensor::Keys;
+use downpour_proto::tensor::{Keys, get_values};
 use downpour_proto::{Invalid, v1};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 use prost::Message;
@@ -20,6 +21,7 @@ fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, seed: u32| {
 });
 
 fn run(data: &[u8]) {
+    compressed_rows(data);
     if let Some((&bytes, stream)) = data.split_first_chunk::<HELLO_BYTES>()
         && let Ok(hello) = Hello::from_bytes(bytes)
     {
@@ -120,6 +122,21 @@ fn row_gradients(body: &Bytes) {
     assert_eq!(ours.is_ok(), generated.is_ok());
     if let (Ok(ours), Ok(generated)) = (ours, generated) {
         assert_frame(Kind::Push, &ours, generated.encode_to_vec());
+    }
+}
+
+/// Reads the input as two compressed rows, whose groups give their own sizes.
+fn compressed_rows(data: &[u8]) {
+    let Some((&dim, encoded)) = data.split_first() else { return };
+    let dim = 1 + usize::from(dim);
+    let mut rows = vec![0.0; 2 * dim];
+    for encoding in [Encoding::Weights, Encoding::RowGradients, Encoding::DenseGradients] {
+        let read = get_values(encoded, encoding, dim, &mut rows);
+        assert_eq!(read, encoding.encoded_len(encoded, dim, 2));
+        if let Some(len) = read.filter(|_| encoding != Encoding::Weights) {
+            let is_finite = rows.iter().all(|value| value.is_finite());
+            assert_eq!(encoding.is_finite(&encoded[..len], dim), is_finite);
+        }
     }
 }
 

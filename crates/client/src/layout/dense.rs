@@ -85,7 +85,7 @@ impl DenseLayout {
         pieces
     }
 
-    /// Returns the total size of `blocks` on the network.
+    /// Returns the total size of `blocks` on the network, unless they have uneven groups.
     pub(crate) fn bytes_of(&self, blocks: &[u32], encoding: Encoding) -> usize {
         blocks.iter().map(|&block| encoding.row_bytes(self.range(block).len())).sum()
     }
@@ -238,19 +238,23 @@ impl CachedTensor {
                 "shard {shard} returned blocks that are out of order or were not requested"
             ));
         }
-        if pulled.values.len() != self.layout.bytes_of(blocks, self.encoding) {
-            return Err(format!("{} bytes for {} blocks", pulled.values.len(), blocks.len()));
+        let values = pulled.values.clone().into_contiguous();
+        let wrong_length = || format!("{} bytes for {} blocks", values.len(), blocks.len());
+        let end = blocks.iter().try_fold(0, |start: usize, &block| {
+            let floats = self.layout.range(block).len();
+            Some(start + self.encoding.encoded_len(&values[start..], floats, 1)?)
+        });
+        if end != Some(values.len()) {
+            return Err(wrong_length());
         }
         if pulled.uninitialized as usize > own.len() {
             return Err("more uninitialized blocks than were requested".into());
         }
-        let values = pulled.values.clone().into_contiguous();
-        let mut bytes = &values[..];
+        let mut read = 0;
         for &block in blocks {
             let target = &mut self.values[self.layout.range(block)];
-            let (block_bytes, rest) = bytes.split_at(self.encoding.row_bytes(target.len()));
-            get_values(block_bytes, self.encoding, target.len(), target);
-            bytes = rest;
+            read += get_values(&values[read..], self.encoding, target.len(), target)
+                .ok_or_else(wrong_length)?;
         }
         let piece = &mut self.pieces[at];
         (piece.have, piece.uninitialized) = (lsn, pulled.uninitialized);

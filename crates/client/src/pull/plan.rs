@@ -420,17 +420,15 @@ impl Plan {
             return Err("the number of packs or dense variables does not match the request".into());
         }
         for (pack, bytes) in packs.into_iter().zip(&pulled.rows) {
-            let expected: usize = pack.iter().map(|work| work.reply_bytes).sum();
-            if bytes.len() != expected {
-                return Err(format!("rows: has {} bytes, expected {expected}", bytes.len()));
-            }
-            let mut rest = &bytes[..];
-            for ((table, positions), work) in self.lists(pack).zip(pack) {
-                let (own, later) = rest.split_at(work.reply_bytes);
-                rest = later;
+            let mut read = 0;
+            for (table, positions) in self.lists(pack) {
                 let values = &mut *tables[table.index].values;
-                get_rows("rows", own, table.encoding, table.dim, &positions, values)
+                let rest = &bytes[read..];
+                read += get_rows("rows", rest, table.encoding, table.dim, &positions, values)
                     .map_err(|error| error.to_string())?;
+            }
+            if bytes.len() != read {
+                return Err(format!("rows: has {} bytes, expected {read}", bytes.len()));
             }
         }
         let mut no_dense = DenseCache::new(Vec::new(), 0);
@@ -648,6 +646,7 @@ mod tests {
         };
         rejected(&|bad| bad.rows.clear());
         rejected(&|bad| bad.rows[0] = bad.rows[0].slice(4..));
+        rejected(&|bad| bad.rows[0] = [&bad.rows[0][..], &[0]].concat().into());
         rejected(&|bad| bad.dense.push(v1::PulledDense::default()));
         rejected(&|bad| bad.dense[0].blocks.swap(0, 1));
         rejected(&|bad| bad.dense[0].blocks[6] = 99);

@@ -142,15 +142,16 @@ fn compressed_gradients_are_checked_and_add_up_exactly() {
         assert_eq!(resolved.rejection, None);
         log(&mut state, Body::Push(resolved));
     }
-    let pull = |encoding| {
+    let pull = |encoding: Encoding| {
         let mut row = BytesMut::new();
         state
             .pull_rows(&[(id, Keys::trusted(&key), encoding)], Version::Stored, &mut row)
             .expect("a table");
-        assert_eq!(state.row_bytes(id, encoding), Ok(row.len()));
+        assert_eq!(encoding.encoded_len(&row, 2, 1), Some(row.len()));
         row.to_vec()
     };
-    assert_eq!(pull(Encoding::Weights), [0x80, 0x3F, 127, 0]);
+    // The row is uneven: a marked scale of 1, the top level, and that minus nine exponents.
+    assert_eq!(pull(Encoding::Weights), [0x80, 0xBF, 0xFF, 0x7F, 0xFF, 0x5B]);
     assert_eq!(pull(Encoding::Exact), [1.0, 1.0 / 512.0].map(f32::to_le_bytes).concat());
 
     let rejected = |gradient| {
