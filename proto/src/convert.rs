@@ -27,7 +27,7 @@ use downpour_core::id::{
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{
     Adagrad, Adam, AdamW, Average, Count, Ftrl, Latest, Merge, MergeRule, Momentum, OptimizerSpec,
-    RmsProp, RowwiseAdagrad, Rule, Schedule, Sgd,
+    Projection, RmsProp, RowwiseAdagrad, Rule, Schedule, Sgd, SparseAdam,
 };
 use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{
@@ -121,12 +121,14 @@ impl TryFrom<v1::Init> for Init {
 
 impl From<&OptimizerSpec> for v1::Optimizer {
     fn from(optimizer: &OptimizerSpec) -> Self {
-        let &OptimizerSpec { ref rule, schedule, clip_row_norm, l2_decay, frozen } = optimizer;
+        let &OptimizerSpec { ref rule, schedule, clip_row_norm, l2_decay, projection, frozen } =
+            optimizer;
         v1::Optimizer {
             kind: Some(rule.into()),
             schedule: (schedule != Schedule::default()).then(|| schedule.into()),
             clip_row_norm,
             l2_decay,
+            projection: projection.map(v1::Projection::from),
             frozen,
         }
     }
@@ -136,12 +138,14 @@ impl TryFrom<v1::Optimizer> for OptimizerSpec {
     type Error = Invalid;
 
     fn try_from(optimizer: v1::Optimizer) -> Result<Self, Invalid> {
-        let v1::Optimizer { kind, schedule, clip_row_norm, l2_decay, frozen } = optimizer;
+        let v1::Optimizer { kind, schedule, clip_row_norm, l2_decay, projection, frozen } =
+            optimizer;
         let optimizer = OptimizerSpec {
             rule: required("optimizer", kind)?.into(),
             schedule: schedule.map(Schedule::from).unwrap_or_default(),
             clip_row_norm,
             l2_decay,
+            projection: projection.map(Projection::from),
             frozen,
         };
         optimizer.validate().map_err(InvalidSpec::from)?;
@@ -172,6 +176,9 @@ impl From<&Rule> for v1::optimizer::Kind {
             }
             Rule::AdamW(AdamW { learning_rate, beta1, beta2, epsilon, weight_decay }) => {
                 Self::AdamW(v1::AdamW { learning_rate, beta1, beta2, epsilon, weight_decay })
+            }
+            Rule::SparseAdam(SparseAdam { learning_rate, beta1, beta2, epsilon }) => {
+                Self::SparseAdam(v1::Adam { learning_rate, beta1, beta2, epsilon })
             }
             Rule::Ftrl(Ftrl { learning_rate, beta, l1, l2 }) => {
                 Self::Ftrl(v1::Ftrl { learning_rate, beta, l1, l2 })
@@ -216,6 +223,9 @@ impl From<v1::optimizer::Kind> for Rule {
             }
             Kind::AdamW(v1::AdamW { learning_rate, beta1, beta2, epsilon, weight_decay }) => {
                 Self::AdamW(AdamW { learning_rate, beta1, beta2, epsilon, weight_decay })
+            }
+            Kind::SparseAdam(v1::Adam { learning_rate, beta1, beta2, epsilon }) => {
+                Self::SparseAdam(SparseAdam { learning_rate, beta1, beta2, epsilon })
             }
             Kind::Ftrl(v1::Ftrl { learning_rate, beta, l1, l2 }) => {
                 Self::Ftrl(Ftrl { learning_rate, beta, l1, l2 })
@@ -667,6 +677,7 @@ mod tests {
                 },
                 clip_row_norm: Some(1.5),
                 l2_decay: 0.001,
+                projection: Some(Projection::fixed_norm(2.0).norm_type(1).width(4)),
                 ..Adam { learning_rate: 0.1, beta1: 0.9, beta2: 0.999, epsilon: 1e-8 }.into()
             },
             shape: Shape::Table(TableSpec {
@@ -746,7 +757,7 @@ mod tests {
         let beta1 = 0.9;
         let beta2 = 0.999;
         let weight_decay = 0.3;
-        let optimizers: [OptimizerSpec; 8] = [
+        let optimizers: [OptimizerSpec; 9] = [
             Sgd { learning_rate }.into(),
             Momentum { learning_rate, momentum, nesterov: true }.into(),
             Adagrad { learning_rate, epsilon, initial_accumulator }.into(),
@@ -754,6 +765,7 @@ mod tests {
             RmsProp { learning_rate, alpha: 0.99, epsilon, momentum }.into(),
             Adam { learning_rate, beta1, beta2, epsilon }.into(),
             AdamW { learning_rate, beta1, beta2, epsilon, weight_decay }.into(),
+            SparseAdam { learning_rate, beta1, beta2, epsilon }.into(),
             Ftrl { learning_rate, beta: 1.0, l1: 0.2, l2: 0.3 }.into(),
         ];
         let decays = [
@@ -827,6 +839,7 @@ mod tests {
         assert_eq!(
             rejected(|spec| {
                 optimizer(spec).clip_row_norm = None;
+                optimizer(spec).projection = None;
                 let dense =
                     v1::DenseSpec { shape: vec![u64::MAX, 2], block_floats: 1, striped: false };
                 spec.shape = Some(v1::variable_spec::Shape::Dense(dense));

@@ -35,9 +35,9 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
     """Replaces the `nn.Embedding` and `nn.EmbeddingBag` modules of a model, in place.
 
     Each table is named after the first module that uses it, such as "towers.user". Shared weights,
-    `padding_idx`, `requires_grad` and the values are kept. `Job.optimizer` uploads the values if
-    the job does not have the table yet, so a resumed job keeps its trained rows. A weight on the
-    meta device has no values, and its rows start as `downpour.init.Normal()`.
+    `padding_idx`, `max_norm`, `requires_grad` and the values are kept. `Job.optimizer` uploads the
+    values if the job does not have the table yet, so a resumed job keeps its trained rows. A weight
+    on the meta device has no values, and its rows start as `downpour.init.Normal()`.
 
     A new module keeps `num_embeddings`, and has a read-only `weight` with the job's current rows.
     The replaced parameter stands for that `weight` too.
@@ -77,7 +77,7 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
         for parameter in module.parameters(recurse=False):
             users[parameter][path] = module
     for path, module in chosen.items():
-        if obstacle := _obstacle(module, users[module.weight].keys() - chosen.keys()):
+        if obstacle := _obstacle(module, users[module.weight], chosen):
             raise ValueError(f"cannot convert {path}, because {obstacle}; add it to `exclude`")
     # That library finds tables by their class, so its penalty never reaches `reject_gradient`.
     if any(type(module).__module__.startswith("torch_rechub.") for module in modules.values()):
@@ -119,7 +119,11 @@ def _excluded(modules: dict[str, nn.Module], exclude: Iterable[str | nn.Module])
     return excluded
 
 
-def _obstacle(module: _Plain, other_users: set[str]) -> str | None:
+def _norm_limit(module: nn.Module) -> tuple[object, object] | None:
+    return None if module.max_norm is None else (module.max_norm, module.norm_type)
+
+
+def _obstacle(module: _Plain, users: dict[str, nn.Module], chosen: dict[str, _Plain]) -> str | None:
     """Returns why a replacement would compute something else."""
     if type(module).forward not in (nn.Embedding.forward, nn.EmbeddingBag.forward):
         return f"its class {type(module).__name__} has a forward of its own"
@@ -127,10 +131,12 @@ def _obstacle(module: _Plain, other_users: set[str]) -> str | None:
         return "it has other tensors than a plain weight"
     if _torch_private.has_hooks(module):
         return "it has hooks"
-    if other_users:
+    if other_users := users.keys() - chosen.keys():
         return f"{min(other_users) or 'the model'} shares its weight"
-    if module.max_norm is not None:
-        return "the servers do not apply max_norm"
+    if module.max_norm is not None and module.norm_type not in (1, 2):
+        return f"the servers apply max_norm with a norm_type of 1 or 2, not {module.norm_type}"
+    if any(_norm_limit(user) != _norm_limit(module) for user in users.values()):
+        return "the modules that share its weight differ in max_norm"
     if isinstance(module, nn.EmbeddingBag) and module.scale_grad_by_freq:
         return "an EmbeddingBag does not support scale_grad_by_freq"
     return None
@@ -155,7 +161,7 @@ def _options(module: nn.Module) -> dict[str, Any]:
     """Returns the arguments that both kinds of module have."""
     is_bag = isinstance(module, nn.EmbeddingBag | EmbeddingBag)
     names = ["mode", "include_last_offset"] if is_bag else ["scale_grad_by_freq"]
-    return {name: getattr(module, name) for name in ("padding_idx", *names)}
+    return {name: getattr(module, name) for name in ("padding_idx", "max_norm", "norm_type", *names)}
 
 
 def _replacement(module: _Plain, name: str, users: Iterable[nn.Module]) -> nn.Module:

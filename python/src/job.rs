@@ -427,6 +427,33 @@ impl Job {
         })
     }
 
+    /// Like [`Job::write_rows`], but keeps the optimizer state.
+    fn update_rows(
+        &self,
+        py: Python<'_>,
+        table: String,
+        keys: KeysIn<'_>,
+        rows: FloatsIn<'_>,
+    ) -> PyResult<()> {
+        let keys = to_keys(&keys);
+        let rows = to_vec(&rows);
+        self.with_state(py, move |job, state| {
+            state.forget_table(&table);
+            job.wait_for_pushes()?;
+            job.variables().update_rows(&job.existing_table(&table)?, &keys, &rows)
+        })
+    }
+
+    /// Returns true if the projection of a table is exactly this limit.
+    fn has_max_norm(&self, py: Python<'_>, table: String, limit: (f32, u8)) -> PyResult<bool> {
+        let (norm, norm_type) = limit;
+        let wanted = engine::Projection::max_norm(norm).norm_type(norm_type);
+        self.with_job(py, move |job| {
+            job.existing_table(&table)?;
+            Ok(job.optimizers().optimizer(&table)?.projection == Some(wanted))
+        })
+    }
+
     fn scan_rows<'py>(
         &self,
         py: Python<'py>,

@@ -8,7 +8,7 @@ use downpour_core::model::spec::InvalidSpec;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_engine::{
     Adagrad, Adam, AdamW, Average, Ftrl, Init, Length, Merge, MergeRule, Momentum, OptimizerSpec,
-    Result, RmsProp, RowwiseAdagrad, Sgd, Storage, Table,
+    Projection, Result, RmsProp, RowwiseAdagrad, Sgd, SparseAdam, Storage, Table,
 };
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -87,6 +87,7 @@ impl Optimizer {
             }
             "Adam" => Adam::lr(lr).betas(beta1, beta2).epsilon(eps).decay(decay).into(),
             "AdamW" => AdamW::lr(lr).betas(beta1, beta2).epsilon(eps).decay(decay).into(),
+            "SparseAdam" => SparseAdam::lr(lr).betas(beta1, beta2).epsilon(eps).into(),
             "Ftrl" => Ftrl::lr(lr).beta(get("beta")).l1(get("l1")).l2(get("l2")).into(),
             "Average" => Average { momentum }.into(),
             "last" => Merge { rule: MergeRule::Last, parts, is_integer }.into(),
@@ -95,10 +96,19 @@ impl Optimizer {
             other => return Err(usage(format!("the servers have no optimizer {other:?}"))),
         };
         spec.clip_row_norm = self.1.get("clip_row_norm").map(|&norm| norm as f32);
+        spec.projection = self.projection();
         let Json(schedule) = &self.2;
         let spec = schedule.apply(spec).map_err(usage)?;
         spec.validate().map_err(|invalid| usage(InvalidSpec::from(invalid)))?;
         Ok(spec)
+    }
+
+    fn projection(&self) -> Option<Projection> {
+        let get = |name: &str| self.1.get(name).copied();
+        let limited = get("max_norm").map(|norm| Projection::max_norm(norm as f32));
+        let fixed = get("fixed_norm").map(|norm| Projection::fixed_norm(norm as f32));
+        let projection = limited.or(fixed)?.norm_type(get("norm_type").unwrap_or(2.0) as u8);
+        Some(projection.width(get("norm_width").unwrap_or(0.0) as u32))
     }
 }
 

@@ -194,6 +194,7 @@ forward!(Job {
     }
     part variables: Variables {
         fn assign_rows(table: &TableHandle, keys: &[u64], values: &[f32]) -> ();
+        fn update_rows(table: &TableHandle, keys: &[u64], values: &[f32]) -> ();
         fn scan_rows(table: &TableHandle, each: impl FnMut(&[u64], &[f32])) -> ();
     }
     part checkpointer: Checkpointer {

@@ -9,7 +9,9 @@ use downpour_core::id::{
 };
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::init::Init;
-use downpour_core::model::optimizer::{LrDecay, OptimizerKind, OptimizerSpec, Schedule};
+use downpour_core::model::optimizer::{
+    LrDecay, OptimizerKind, OptimizerSpec, Projection, Schedule,
+};
 use downpour_core::model::spec::{DenseSpec, Shape, TableSpec, Variable, VariableSpec};
 use downpour_proto::convert::validate;
 use downpour_proto::pack::put_table;
@@ -37,7 +39,7 @@ pub fn variables(model: usize) -> Vec<v1::Variable> {
     use OptimizerKind::*;
     let kinds = [
         [Sgd, Adagrad, Adam, Adam],
-        [Adam, RowwiseAdagrad, Momentum, Sgd],
+        [SparseAdam, RowwiseAdagrad, Momentum, Sgd],
         [Ftrl, RmsProp, AdamW, Ftrl],
         [Momentum, AdamW, Adagrad, Adagrad],
     ];
@@ -48,6 +50,8 @@ pub fn variables(model: usize) -> Vec<v1::Variable> {
     ];
     optimizers[1].schedule = Schedule { warm_up: 2.into(), then: decays[model % 2] };
     optimizers[1].clip_row_norm = Some(0.5);
+    optimizers[3].projection =
+        Some(Projection { is_fixed: model > 1, ..Projection::max_norm(0.5) });
     let normal = TableSpec::new([3, 16, 1, 5][model], Init::Normal { mean: 0.0, std: 0.1 }, "a");
     let uniform = TableSpec::new(2, Init::Uniform { low: -1.0, high: 1.0 }, "b");
     let shapes = [

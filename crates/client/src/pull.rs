@@ -94,6 +94,10 @@ impl Puller {
     ) -> Result<PullPosition, Error> {
         loop {
             if let Some(pulled) = self.try_pull(tables, dense.as_deref_mut(), &mut options).await? {
+                let job = self.watched.current();
+                for table in tables.iter_mut() {
+                    job.view.project(table.variable, table.values);
+                }
                 return Ok(pulled);
             }
             // Some pieces of the state may be from the old shards.

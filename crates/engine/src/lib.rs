@@ -84,7 +84,7 @@ pub use downpour_client::{RolledBack, Transport};
 pub use downpour_core::id::VariableId;
 pub use downpour_core::model::init::Init;
 pub use downpour_core::model::optimizer::{
-    Average, Length, LrDecay, Merge, MergeRule, OptimizerSpec, Rule, Schedule,
+    Average, Length, LrDecay, Merge, MergeRule, OptimizerSpec, Projection, Rule, Schedule,
 };
 pub use downpour_core::model::row_format::RowFormat;
 pub use downpour_core::model::storage::{Age, Eviction, Storage};
@@ -104,7 +104,7 @@ pub use loss::Targets;
 pub use records::{DataRecord, ModelRecord};
 pub use spec::{
     Adagrad, Adam, AdamW, Every, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths,
-    RmsProp, RowwiseAdagrad, Sgd, Source, Streaming, Table, TableHandle,
+    RmsProp, RowwiseAdagrad, Sgd, Source, SparseAdam, Streaming, Table, TableHandle,
 };
 pub use tasks::StartPosition;
 pub use tokio_util::sync::CancellationToken;

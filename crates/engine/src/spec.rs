@@ -9,7 +9,9 @@ mod table;
 
 pub use every::Every;
 pub use features::{Feature, Features, Layout};
-pub use optimizer::{Adagrad, Adam, AdamW, Ftrl, Momentum, RmsProp, RowwiseAdagrad, Sgd};
+pub use optimizer::{
+    Adagrad, Adam, AdamW, Ftrl, Momentum, RmsProp, RowwiseAdagrad, Sgd, SparseAdam,
+};
 pub use source::{Parquet, Paths, Source};
 pub use stream::Streaming;
 pub(crate) use stream::{Opened, StreamSource, wait_for_source};

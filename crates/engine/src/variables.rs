@@ -99,7 +99,9 @@ impl Variables {
             self.optimizers.declare_storage(id, storage);
             self.handle(spec, id)
         });
-        handles.collect()
+        let handles = handles.collect::<Result<Vec<_>>>()?;
+        self.optimizers.apply_projections()?;
+        Ok(handles)
     }
 
     fn handle(&self, spec: &VariableSpec, id: VariableId) -> Result<TableHandle> {

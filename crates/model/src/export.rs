@@ -19,7 +19,8 @@ use downpour_core::model::spec::DIM_MAX;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_features::schema::check_encoding;
 pub use features::{
-    Column, ColumnKind, Features, FileInfo, FrozenBy, InitInfo, Onnx, TableInfo, Unseen, columns,
+    Column, ColumnKind, Features, FileInfo, FrozenBy, InitInfo, Onnx, ProjectionInfo, TableInfo,
+    Unseen, columns,
 };
 use mapping::Mapping;
 pub use mapping::{CHECKED_BYTES, CHECKSUMS, Damage};

@@ -278,6 +278,7 @@ fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableIn
             salt: salt(&spec.name),
             init: table.init.into(),
             decides_ids: false,
+            projection: spec.optimizer.projection.map(Into::into),
         };
         tables.insert(spec.name.clone(), info);
         plan.tables.push(planned);

@@ -485,8 +485,13 @@ impl Delta {
     }
 
     fn finish(self) -> Result<Predictor> {
-        let Self { base, version, created_ms, tables, .. } = self;
-        let tables = tables.finish()?;
+        let Self { base, version, created_ms, tables, variables, .. } = self;
+        let mut tables = tables.finish()?;
+        for Variable { spec, .. } in &variables {
+            if let Some(table) = tables.iter_mut().find(|table| table.name == spec.name) {
+                table.projection = spec.optimizer.projection;
+            }
+        }
         let network = match crate::onnx::bind(&base.shared.graph.template, &self.weights) {
             file if file == base.network.file() => base.network.clone(),
             file => Network::new(file)?.into(),

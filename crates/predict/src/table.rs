@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use downpour_core::model::init::{Init, Initializer, NormalSamples};
+use downpour_core::model::optimizer::Projection;
 use downpour_core::routing::shard_of;
 use downpour_core::simd::prefetch::prefetch;
 use downpour_model::export::{Export, Features, TableFile};
@@ -71,6 +72,7 @@ pub(crate) struct Table {
     pub(crate) dim: usize,
     /// `None` if unseen keys get zeros.
     initializer: Option<Initializer>,
+    pub(crate) projection: Option<Projection>,
     row_type: RowType,
     /// The number of rows in the export.
     pub(crate) rows: u64,
@@ -102,7 +104,10 @@ impl Table {
     pub(crate) fn new(features: &Features, name: &str, parts: Vec<TableFile>) -> Result<Self> {
         let info = &features.tables[name];
         let init = Init::from(info.init);
-        init.validate().map_err(|error| {
+        let projection = info.projection.map(Projection::from);
+        let validity =
+            init.validate().and_then(|()| projection.as_ref().map_or(Ok(()), Projection::validate));
+        validity.map_err(|error| {
             Error::model(format!("table {name:?}"), format!("{error}; export again"))
         })?;
         let index = match &parts[..] {
@@ -117,6 +122,7 @@ impl Table {
             dim: info.dim,
             initializer: (features.unseen == Unseen::Initial)
                 .then(|| Initializer::new(init, features.seed, info.salt)),
+            projection,
             row_type: features.row_type.of_table(name, info.decides_ids),
             rows: info.rows,
             parts: parts.into(),
@@ -184,6 +190,9 @@ impl Table {
             (Row::Stored(file, index), _) => file.read(index, out),
             (Row::Unseen(key), Some(initializer)) => initializer.write(key, samples, out),
             (Row::Unseen(_), None) => out.fill(0.0),
+        }
+        if let Some(projection) = &self.projection {
+            projection.apply(out);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use downpour_core::id::VariableId;
 use downpour_core::model::history::OptimizerHistory;
-use downpour_core::model::optimizer::{Length, LrDecay, Schedule, ScheduleTime};
+use downpour_core::model::optimizer::{Length, LrDecay, Projection, Schedule, ScheduleTime};
 use downpour_core::model::spec::Variable;
 
 use super::{is_default, required};
@@ -73,6 +73,20 @@ impl From<v1::Schedule> for Schedule {
             }
         };
         Schedule { warm_up: length(warm_up_steps, warm_up_samples, warm_up_epochs), then }
+    }
+}
+
+impl From<Projection> for v1::Projection {
+    fn from(Projection { norm, is_fixed, norm_type, width }: Projection) -> Self {
+        v1::Projection { norm, is_fixed, norm_type: norm_type.into(), width }
+    }
+}
+
+impl From<v1::Projection> for Projection {
+    fn from(v1::Projection { norm, is_fixed, norm_type, width }: v1::Projection) -> Self {
+        // A type that is too large stays invalid.
+        let norm_type = u8::try_from(norm_type).unwrap_or(u8::MAX);
+        Projection { norm, is_fixed, norm_type, width }
     }
 }
 

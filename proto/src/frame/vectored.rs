@@ -363,6 +363,7 @@ impl Gather for v1::Assignment {
             out.varint(steps);
         }
         out.uint(5, self.imported);
+        out.uint(40, self.keeps_state);
     }
 }
 
@@ -487,7 +488,9 @@ mod tests {
             blocks().prop_map(|blocks| Some(update::Body::Values(blocks))),
             (tensor(), tensor(), 0..3u32, proptest::option::of(0..300u64), any::<bool>()).prop_map(
                 |(keys, values, first_column, steps, imported)| {
-                    let assignment = v1::Assignment { keys, values, first_column, steps, imported };
+                    let keeps_state = first_column == 1;
+                    let assignment =
+                        v1::Assignment { keys, values, first_column, steps, imported, keeps_state };
                     Some(update::Body::Assignment(assignment))
                 }
             ),

@@ -98,3 +98,10 @@ def optional_integer(name: str, value: object, low: int = 0, high: int = 2**31) 
 
 def optional_fraction(name: str, value: float | None) -> float | None:
     return None if value is None else number(name, value, 0, 1)
+
+
+def norm_type(value: object) -> int:
+    """Returns the p of a p-norm that the servers can apply to rows."""
+    if isinstance(value, bool) or value not in (1, 2):
+        raise ValueError(f"norm_type must be 1 or 2, got {value!r}")
+    return 1 if value == 1 else 2

@@ -9,21 +9,21 @@ from torch import Tensor
 
 from downpour import _native
 from downpour._base import _check
-from downpour._training._mirror import Variable
+from downpour._training._mirror import Definition, Variable
 from downpour._training._model import AttachedModel
 from downpour.errors import UsageError
-from downpour.nn._rows import TableRows
-from downpour.optim import SCHEDULE_OPTIONS, SGD, Adagrad, Adam, AdamW, RMSprop, Rule
+from downpour.nn._rows import TableDefinition, TableRows
+from downpour.optim import PROJECTION_OPTIONS, ROW_OPTIONS, SCHEDULE_OPTIONS, SGD, Adagrad, Adam, AdamW, RMSprop, Rule, SparseAdam
 
 Member = TableRows | Variable
 RuleSource = Rule | type[torch.optim.Optimizer] | partial[torch.optim.Optimizer]
 
 _RULES: dict[type, Callable[..., Rule]] = {
-    getattr(torch.optim, rule.__name__): rule for rule in (SGD, Adagrad, RMSprop, Adam, AdamW)
+    getattr(torch.optim, rule.__name__): rule for rule in (SGD, Adagrad, RMSprop, Adam, AdamW, SparseAdam)
 }
 
 #: The options that every rule accepts, although it lists them only if they are set.
-_COMMON_OPTIONS = {"clip_row_norm", *SCHEDULE_OPTIONS}
+_COMMON_OPTIONS = {*ROW_OPTIONS, *SCHEDULE_OPTIONS}
 #: The keys of a group, other than `lr`, that affect the update of some optimizer.
 _OPTIONS = {
     *_COMMON_OPTIONS,
@@ -78,6 +78,19 @@ def _with_options(rule: Rule, options: Mapping[str, object]) -> Rule:
     return rule.with_options({name: options[name] for name in options.keys() & known})
 
 
+def _with_module_limit(rule: Rule, table: TableDefinition) -> Rule:
+    """Adds the `max_norm` of the table's module to its rule."""
+    assert table.limit is not None
+    wanted = {"max_norm": table.limit.max_norm, "norm_type": table.limit.norm_type}
+    given = {name: rule.options[name] for name in PROJECTION_OPTIONS if name in rule.options}
+    if given and {"norm_type": 2, **given} != wanted:
+        raise UsageError(
+            f"the module of table {table.name!r} has {wanted}, but its rule has {given}; remove "
+            "one of them, or give the table a group of its own"
+        )
+    return rule.with_options(wanted)
+
+
 def _snapshot(value: object) -> object:
     """Copies a value that could be changed in place."""
     if isinstance(value, list | tuple):
@@ -116,11 +129,22 @@ class Part:
         lengths = (self.rule.options.get(name) for name in ("warm_up", "lr_steps"))
         return any(_is_in_samples(length) for length in lengths if isinstance(length, str))
 
+    def definitions(self, rule: Rule) -> list[Definition]:
+        """Returns what the servers apply to each member under this rule."""
+        shared = rule.definition()
+        return [
+            _with_module_limit(rule, member.table).definition()
+            if isinstance(member, TableRows) and member.table.limit is not None
+            else shared
+            for member in self.members
+        ]
+
     def check(self, rule: Rule) -> None:
         """Fails unless the servers can go on with this rule as PyTorch would."""
         is_dense = any(isinstance(member, Variable) for member in self.members)
-        if is_dense and (rule.is_for_tables_only or "clip_row_norm" in rule.options):
-            what = type(rule).__name__ if rule.is_for_tables_only else "clip_row_norm"
+        row_options = [name for name in ROW_OPTIONS if name in rule.options]
+        if is_dense and (rule.is_for_tables_only or row_options):
+            what = type(rule).__name__ if rule.is_for_tables_only else row_options[0]
             raise UsageError(f"dense: {what} applies only to tables")
         has_momentum = bool(rule.options.get("momentum"))
         if has_momentum == bool(self.rule.options.get("momentum")):

@@ -162,7 +162,8 @@ class AttachedModel:
                 if (rows.table, rows.parameter.requires_grad) != (table, own.requires_grad):
                     raise ValueError(
                         f"model has two modules for table {table.name!r} that differ in "
-                        "embedding_dim, init or requires_grad; make them equal or rename one"
+                        "embedding_dim, init, max_norm or requires_grad; make them equal or rename "
+"one"
                     )
                 self.table_of[id(own)] = rows
                 self._table_parameters.append(own)
@@ -183,10 +184,12 @@ class AttachedModel:
         self, rule_of: Callable[[TableRows | Variable], Definition] | None, skip: bool
     ) -> None:
         """Defines the variables, or finds them without `rule_of`, and loads the dense values."""
+        if rule_of is None:
+            self._require_norm_limits()
         dense, exact = self.mirror.define(rule_of)
         uploads = {name: (rows.keys, floats(rows.values)) for name, rows in self._uploads().items()}
         tables = [
-            (rows.table, rule_of(rows) if rule_of else None, uploads.get(name))
+            (rows.table.layout, rule_of(rows) if rule_of else None, uploads.get(name))
             for name, rows in self.tables.items()
         ]
         frozen = self.step.frozen() if self.trains else {}
@@ -208,6 +211,17 @@ class AttachedModel:
         # A model server finds the item set by the column of IDs.
         if self.items and rule_of and "item" not in _signature.read(self.native).ids:
             _signature.store(self.native, _signature.Signature(ids=self.items.side.signature.ids))
+
+    def _require_norm_limits(self) -> None:
+        """Fails if a module has a `max_norm` that the job would not apply."""
+        for name, rows in self.tables.items():
+            limit = rows.table.limit
+            if limit is not None and not self.session.native.has_max_norm(name, limit):
+                raise UsageError(
+                    f"the module of table {name!r} has max_norm={limit.max_norm}, but job "
+                    f"{self.name!r} was not trained with that limit; remove max_norm, or pass the "
+                    "model to job.optimizer() to change the job"
+                )
 
     def reattach(self) -> None:
         """Drops the current step, and attaches the model to its restored job."""

@@ -81,7 +81,7 @@ class Optimizer(torch.optim.Optimizer):
         rules: dict[Member, Definition] = {}
         for group in self._groups:
             for part in group.parts:
-                rules.update(dict.fromkeys(part.members, part.rule.definition()))
+                rules.update(zip(part.members, part.definitions(part.rule), strict=True))
         model.attach(rules.__getitem__, skip_nonfinite)
         # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
         has_all_reduce = group_size() > 0 and not model.shares_dense
@@ -102,7 +102,11 @@ class Optimizer(torch.optim.Optimizer):
         for group, entry in groups:
             rules.update(group.changed_rules(entry))
         if rules:
-            changes = [(part.names, rule.definition()) for part, rule in rules.items()]
+            changes = [
+                ([name], definition)
+                for part, rule in rules.items()
+                for name, definition in zip(part.names, part.definitions(rule), strict=True)
+            ]
             self._model.native.set_optimizers(changes)
             for group, entry in groups:
                 group.adopt(entry, rules)

@@ -177,9 +177,10 @@ class Session:
         values = weights.detach().to("cpu", torch.float32).numpy().ravel()
         return weights / self.native.mean_weight(values)
 
-    def write_rows(self, table: str, keys: Keys, rows: Floats) -> None:
+    def write_rows(self, table: str, keys: Keys, rows: Floats, keep_state: bool) -> None:
         self._note_update()
-        self.native.write_rows(table, keys, rows)
+        write = self.native.update_rows if keep_state else self.native.write_rows
+        write(table, keys, rows)
 
     def _note_update(self) -> None:
         self.saves.note_update()

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from downpour._base import _check
 from downpour._training._session import Session
 from downpour.data._keys import Ids, Keys, checked_rows, to_keys
 
@@ -58,15 +59,18 @@ class Table:
         )
         return rows.reshape(-1, self.dim)[positions].reshape(*keys.shape, self.dim)
 
-    def write(self, ids: Ids, rows: ArrayLike) -> None:
-        """Overwrites rows and resets their optimizer state. Returns once all replicas have them.
+    def write(self, ids: Ids, rows: ArrayLike, *, keep_state: bool = False) -> None:
+        """Overwrites rows. Returns once all replicas have them.
 
         The rows count as imported: expiry, eviction and `min_count` never remove them. Every run
         of the program writes them, so give a table its first rows with `Embedding.from_pretrained`.
+        To limit the norm of rows, give their rule a `max_norm` or a `fixed_norm` instead.
 
         Args:
             ids: Distinct integers or strings, with shape `[n]`.
             rows: A tensor or an array of finite numbers, with shape `[n, dim]`.
+            keep_state: Whether the rows keep their optimizer state, as they do in PyTorch. Pass
+                `True` to correct rows during training. By default, they start again like new rows.
 
         Raises:
             ValueError: An ID is repeated, or `rows` is invalid. Nothing is written.
@@ -74,8 +78,9 @@ class Table:
         """
         keys = self._keys(ids)
         values = checked_rows(keys, rows, self.dim, "rows")
+        _check.instance("keep_state", keep_state, bool)
         self._before_write()
-        self._session.write_rows(self.name, keys, values.ravel())
+        self._session.write_rows(self.name, keys, values.ravel(), keep_state)
 
     def to_numpy(self) -> tuple[Keys, NDArray[np.float32]]:
         """Returns all stored rows: `int64` keys `[n]` in ascending order, and rows `[n, dim]`.

@@ -34,7 +34,7 @@ from downpour.nn._interception import interceptable
 from downpour.nn._items import ItemSet
 from downpour.nn._jagged import Jagged, JaggedFeatures, KeyedTensor, check_offsets, check_weights
 from downpour.nn._pool import pool
-from downpour.nn._rows import EmbeddingModule, Found, InitialRows, TableDefinition
+from downpour.nn._rows import EmbeddingModule, Found, InitialRows, NormLimit, TableDefinition
 from downpour.nn._weight import TableWeight, reject_write
 
 __all__ = [
@@ -59,12 +59,13 @@ class _SingleTable(EmbeddingModule):
         table: TableDefinition,
         padding_idx: int | str | None,
         max_norm: float | None,
+        norm_type: float,
         weight: Tensor | None,
         device: Device,
         dtype: torch.dtype | None,
     ) -> None:
         if max_norm is not None:
-            raise ValueError("max_norm is not supported; normalize the module's output instead")
+            table = table._replace(limit=NormLimit.checked(max_norm, norm_type))
         if weight is not None:
             raise ValueError("_weight is not supported; use from_pretrained(name, embeddings)")
         super().__init__([table], device, dtype)
@@ -155,6 +156,18 @@ class _SingleTable(EmbeddingModule):
         if self.row_source is not None or self.initial_rows is not None:
             reject_write(self)
 
+    @property
+    def max_norm(self) -> float | None:
+        """The largest norm of a row that the module was created with."""
+        limit = self.definitions["rows"].limit
+        return None if limit is None else limit.max_norm
+
+    @property
+    def norm_type(self) -> float:
+        """The p of the p-norm that `max_norm` limits."""
+        limit = self.definitions["rows"].limit
+        return 2.0 if limit is None else float(limit.norm_type)
+
     def find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
         keys = to_keys(input, self.name, "input")
@@ -165,7 +178,8 @@ class _SingleTable(EmbeddingModule):
 
     def extra_repr(self) -> str:
         padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx!r}"
-        return f"{self.name!r}, {self.embedding_dim}{padding}"
+        limit = "" if self.max_norm is None else f", max_norm={self.max_norm}"
+        return f"{self.name!r}, {self.embedding_dim}{padding}{limit}"
 
 
 class Embedding(_SingleTable):
@@ -176,7 +190,9 @@ class Embedding(_SingleTable):
         embedding_dim: The number of floats in a row.
         padding_idx: An ID that embeds to zeros and gets no gradient. A negative number is an ID
             like any other, since a table has no end to count from.
-        max_norm: Must be `None`. `norm_type` is therefore unused.
+        max_norm: Longer rows are scaled down to this norm. It becomes an option of the table's
+            rule (see `downpour.optim`), so it applies to every reader of the table.
+        norm_type: The p of the p-norm for `max_norm`, 1 or 2.
         scale_grad_by_freq: Whether to divide a row's gradient by its frequency in the call.
         sparse: Has no effect: updates are always sparse.
         dtype: The type of the results. The servers compute in `float32`.
@@ -216,7 +232,7 @@ class Embedding(_SingleTable):
         storage: Storage | None = None,
     ) -> None:
         table = TableDefinition.checked(name, embedding_dim, init, storage)
-        super().__init__(table, padding_idx, max_norm, _weight, device, dtype)
+        super().__init__(table, padding_idx, max_norm, norm_type, _weight, device, dtype)
         self.scale_grad_by_freq = scale_grad_by_freq
         self.requires_grad_(not _freeze)
 
@@ -296,7 +312,7 @@ class EmbeddingBag(_SingleTable):
         table = TableDefinition.checked(name, embedding_dim, init, storage)
         if scale_grad_by_freq:
             raise ValueError("scale_grad_by_freq is not supported by EmbeddingBag")
-        super().__init__(table, padding_idx, max_norm, _weight, device, dtype)
+        super().__init__(table, padding_idx, max_norm, norm_type, _weight, device, dtype)
         self.mode = _check.choice("mode", mode, ("sum", "mean", "max"))
         self.include_last_offset = include_last_offset
 

@@ -27,6 +27,20 @@ from downpour.nn._batch_rows import Request
 from downpour.nn._stamp import Stamp
 
 _Module = TypeVar("_Module", bound="EmbeddingModule")
+_Settings = tuple[tuple[str, str], ...]
+
+
+class NormLimit(NamedTuple):
+    """The limit that a module sets on the norm of its rows."""
+
+    max_norm: float
+    norm_type: int
+
+    @staticmethod
+    def checked(max_norm: float, norm_type: float) -> "NormLimit":
+        if not _check.number("max_norm", max_norm, 0):
+            raise ValueError("max_norm must be above 0")
+        return NormLimit(float(max_norm), _check.norm_type(norm_type))
 
 #: Rows of a converted table, by their index in its `weight`.
 RowIds = range | Keys
@@ -36,7 +50,13 @@ class TableDefinition(NamedTuple):
     name: str
     dim: int
     init: tuple[str, float, float]
-    storage: tuple[tuple[str, str], ...] | None = None
+    storage: _Settings | None = None
+    limit: NormLimit | None = None
+
+    @property
+    def layout(self) -> tuple[str, int, tuple[str, float, float], _Settings | None]:
+        """All but the limit, which the job knows as a part of the table's rule."""
+        return self.name, self.dim, self.init, self.storage
 
     @staticmethod
     def checked(
@@ -52,7 +72,7 @@ class TableDefinition(NamedTuple):
         if storage is not None:
             settings = _check.instance("storage", storage, Storage, "a Storage").definition()
         table = TableDefinition(name, dim, init.definition(), settings)
-        _native.check_table(table)
+        _native.check_table(table.layout)
         return table
 
 

@@ -14,6 +14,15 @@ Every rule also accepts a schedule, which all workers share and checkpoints incl
 - `lr_factor`: The factor of each decay of "step". Default: 0.1.
 - `lr_floor`: The final rate of "cosine", as a fraction of `lr`. Default: 0.
 
+A table's rule can end with a projection, which scales each row after its update and whenever it is
+read (docs/reference/python.md#norms-of-rows). The optimizer state does not change.
+
+- `max_norm`: Longer rows are scaled down to this norm, as by `torch.nn.Embedding`.
+- `fixed_norm`: All rows are scaled to this norm, except rows of zeros.
+- `norm_type`: The p of the p-norm, 1 or 2. Default: 2.
+- `norm_width`: The number of consecutive values that are scaled together. It must divide the
+  table's dimension. Default: the whole row.
+
 An option that the servers do not apply raises a `TypeError` or a `ValueError` that names it.
 """
 
@@ -23,7 +32,7 @@ from typing import Any, ClassVar
 from downpour import _native
 from downpour._base import _check
 
-__all__ = ["SGD", "Adagrad", "Adam", "AdamW", "Ftrl", "RMSprop", "RowwiseAdagrad", "Rule"]
+__all__ = ["SGD", "Adagrad", "Adam", "AdamW", "Ftrl", "RMSprop", "RowwiseAdagrad", "Rule", "SparseAdam",]
 
 _Option = float | str | tuple[float, float] | None
 
@@ -33,6 +42,9 @@ _OFF = {"amsgrad", "centered", "dampening", "differentiable", "lr_decay", "maxim
 _IGNORED = {"capturable", "foreach", "fused"}
 _FLOAT32_MAX = 3.4e38
 SCHEDULE_OPTIONS = ("warm_up", "lr_schedule", "lr_steps", "lr_factor", "lr_floor")
+PROJECTION_OPTIONS = ("max_norm", "fixed_norm", "norm_type", "norm_width")
+#: The options that apply to each row, and therefore only to tables.
+ROW_OPTIONS = ("clip_row_norm", *PROJECTION_OPTIONS)
 
 
 def _schedule_option(name: str, value: str | float) -> str | float:
@@ -48,6 +60,16 @@ def _schedule_option(name: str, value: str | float) -> str | float:
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
     return length
+
+
+def _check_projection(options: Mapping[str, object]) -> None:
+    given = [name for name in PROJECTION_OPTIONS if name in options]
+    if "max_norm" in given and "fixed_norm" in given:
+        raise ValueError("max_norm and fixed_norm exclude each other; remove one")
+    if given and given[0] not in ("max_norm", "fixed_norm"):
+        raise ValueError(f"{given[0]} requires max_norm or fixed_norm")
+    _check.norm_type(options.get("norm_type", 2))
+    _check.integer("norm_width", options.get("norm_width", 1), 1, 65536)
 
 
 class Rule:
@@ -67,14 +89,15 @@ class Rule:
         kind = type(self).__name__
         self.options: dict[str, Any] = options
         for name, value in extra.items():
-            if name == "clip_row_norm" or name in SCHEDULE_OPTIONS:
+            if name in ROW_OPTIONS or name in SCHEDULE_OPTIONS:
                 if value is not None:
                     self.options[name] = value
             elif name in _OFF and value:
                 raise ValueError(f"{kind}: the servers do not apply {name}={value!r}; remove it")
             elif name not in _OFF | _IGNORED:
-                known = ", ".join([*options, "clip_row_norm", *SCHEDULE_OPTIONS])
+                known = ", ".join([*options, *ROW_OPTIONS, *SCHEDULE_OPTIONS])
                 raise TypeError(f"{kind} has no option {name!r}; its options are {known}")
+        _check_projection(self.options)
         _native.check_optimizer(self.definition())
 
     def with_options(self, options: Mapping[str, object]) -> "Rule":
@@ -197,8 +220,6 @@ class RMSprop(Rule):
 class Adam(Rule):
     """Adam (Kingma and Ba, 2015), like `torch.optim.Adam`. The usual choice for dense weights.
 
-    `torch.optim.SparseAdam` applies `eps` differently, which matters for very small gradients.
-
     Examples:
         >>> rule = downpour.optim.Adam(lr=0.001, betas=(0.9, 0.99))
         >>> optimizer = cluster.job("adam").optimizer(Net(), dense=rule)
@@ -232,6 +253,29 @@ class AdamW(Rule):
         **extra: _Option,
     ) -> None:
         super().__init__(extra, lr=lr, betas=betas, eps=eps, weight_decay=weight_decay)
+
+
+class SparseAdam(Rule):
+    """Adam with the arithmetic of `torch.optim.SparseAdam`. For tables only.
+
+    It adds `eps` before the bias correction, so very small gradients take shorter first steps than
+    under `Adam`.
+
+    Examples:
+        >>> rule = downpour.optim.SparseAdam(lr=0.01)
+        >>> optimizer = cluster.job("sparseadam").optimizer(Net(), sparse=rule)
+    """
+
+    is_for_tables_only = True
+
+    def __init__(
+        self,
+        lr: float = 1e-3,
+        betas: tuple[float, float] = (0.9, 0.999),
+        eps: float = 1e-8,
+        **extra: _Option,
+    ) -> None:
+        super().__init__(extra, lr=lr, betas=betas, eps=eps)
 
 
 class Ftrl(Rule):

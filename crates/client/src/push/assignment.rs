@@ -33,6 +33,8 @@ pub struct Assignment<'a> {
 pub enum Content {
     /// All weights. The optimizer state is reset.
     Weights,
+    /// All weights of a table row. The optimizer state is kept.
+    WeightsKeepingState,
     /// Consecutive weights of a table row. The others keep their current or initial values, and the
     /// optimizer state is reset.
     Columns {
@@ -61,7 +63,7 @@ impl Assignment<'_> {
             Err(Error::invalid("assignment", format!("{:?}: {problem}", spec.name)))
         };
         let width = |weights: usize| match self.content {
-            Content::Weights => weights,
+            Content::Weights | Content::WeightsKeepingState => weights,
             Content::Columns { count, .. } => count as usize,
             Content::WeightsAndState { .. } => weights + spec.optimizer.state_width(weights),
         };
@@ -84,6 +86,9 @@ impl Assignment<'_> {
             }
             (Shape::Dense(_), Content::Columns { .. }) => {
                 return invalid("a dense variable has no columns".into());
+            }
+            (Shape::Dense(_), Content::WeightsKeepingState) => {
+                return invalid("only a table can keep its optimizer state".into());
             }
             (Shape::Dense(dense), _) => {
                 if !self.keys.iter().chain([&dense.blocks().into()]).is_sorted_by(|a, b| a < b) {
@@ -118,7 +123,7 @@ impl Assignment<'_> {
             self.keys.iter().zip(self.values.chunks(stride)).map(item).collect();
         items.sort_unstable_by_key(|&(shard, key, _)| (shard, key));
         let (first_column, steps) = match self.content {
-            Content::Weights => (0, None),
+            Content::Weights | Content::WeightsKeepingState => (0, None),
             Content::Columns { first, .. } => (first, None),
             Content::WeightsAndState { steps } => (0, Some(steps)),
         };
@@ -134,6 +139,7 @@ impl Assignment<'_> {
                     first_column,
                     steps,
                     imported: self.imported,
+                    keeps_state: self.content == Content::WeightsKeepingState,
                 },
             )
         });

@@ -2,7 +2,7 @@
 
 use crate::cluster::checkpoint::JobRequests;
 use crate::id::{JobId, ServerRef, ShardId, VariableId};
-use crate::model::spec::{JobSpec, Variable};
+use crate::model::spec::{JobSpec, Shape, Variable};
 use crate::protocol::consistency::Consistency;
 use crate::protocol::dedup::ClosedSessions;
 use crate::routing::ShardRoute;
@@ -53,6 +53,16 @@ impl JobView {
     #[must_use]
     pub fn variable(&self, id: VariableId) -> Option<&Variable> {
         self.variables.get((id.0 as usize).checked_sub(1)?)
+    }
+
+    /// Applies the projection of a table, if it has one, to row-major `rows` that were read.
+    pub fn project(&self, id: VariableId, rows: &mut [f32]) {
+        if let Some(Variable { spec, .. }) = self.variable(id)
+            && let Some(projection) = &spec.optimizer.projection
+            && let Shape::Table(table) = &spec.shape
+        {
+            rows.chunks_mut(table.dim as usize).for_each(|row| projection.apply(row));
+        }
     }
 
     /// Returns true if the job has this variable, and compression applies to it.

@@ -11,10 +11,10 @@
 //!
 //! Backups apply gradients themselves, so each kernel must give bit-identical results on every
 //! machine. Kernels use only + − × ÷ √ on f32 in the order written, with no fused multiply-add,
-//! reciprocal approximation or math library. The only reduction, the sum of squares over a row used
-//! by [`RowwiseAdagrad`] and clipping, has a fixed lane order. The compiler neither contracts nor
-//! reassociates these operations, so vectorization does not change the result. Kernels are compiled
-//! for several instruction sets, and the best one is chosen at run time.
+//! reciprocal approximation or math library. The only reductions, the norms of a row for
+//! [`RowwiseAdagrad`], clipping and a [`Projection`], have a fixed lane order. The compiler neither
+//! contracts nor reassociates these operations, so vectorization does not change the result.
+//! Kernels are compiled for several instruction sets, and the best one is chosen at run time.
 //!
 //! This assumes the default floating-point environment. A process that enables flush-to-zero (as
 //! LibTorch can) must not apply updates.
@@ -38,6 +38,7 @@ mod merge;
 mod momentum;
 mod observation;
 mod options;
+mod projection;
 mod push_rate;
 mod rms_prop;
 mod row;
@@ -45,6 +46,7 @@ mod rowwise_adagrad;
 mod schedule;
 mod settings;
 mod sgd;
+mod sparse_adam;
 #[cfg(test)]
 mod tests;
 
@@ -58,11 +60,13 @@ pub use merge::{Merge, MergeRule};
 pub use momentum::Momentum;
 pub use observation::{Count, Latest};
 pub use options::{OptimizerKind, OptimizerOptions, ScheduleKind};
+pub use projection::Projection;
 pub use push_rate::PushRate;
 pub use rms_prop::RmsProp;
 pub use rowwise_adagrad::RowwiseAdagrad;
 pub use schedule::{Length, LrDecay, Schedule, ScheduleTime};
 pub use sgd::Sgd;
+pub use sparse_adam::SparseAdam;
 
 use crate::model::parameter::{InvalidParameter, require};
 use crate::model::tensor_bytes::FLOAT_BYTES;
@@ -87,6 +91,8 @@ pub struct OptimizerSpec {
     /// PyTorch optimizers other than AdamW. Rows that are not pushed do not decay. [`AdamW`] and
     /// [`Ftrl`] have their own decay parameters instead.
     pub l2_decay: f32,
+    /// A constraint on the norm of each row, for tables.
+    pub projection: Option<Projection>,
     /// If true, gradients are ignored and create no rows. The optimizer state is kept.
     pub frozen: bool,
 }
@@ -109,6 +115,8 @@ pub enum Rule {
     Adam(Adam),
     /// Adam with decoupled weight decay.
     AdamW(AdamW),
+    /// Adam as `torch.optim.SparseAdam` computes it, for tables.
+    SparseAdam(SparseAdam),
     /// FTRL (follow the regularized leader), which produces sparse weights.
     Ftrl(Ftrl),
     /// A moving average of the pushed values, for running statistics. It is not an optimizer.
@@ -153,6 +161,7 @@ rules!(
     RmsProp,
     Adam,
     AdamW,
+    SparseAdam,
     Ftrl,
     Average,
     Merge,
@@ -212,7 +221,7 @@ impl OptimizerSpec {
     #[must_use]
     pub const fn new(rule: Rule) -> Self {
         let schedule = Schedule { warm_up: Length::Steps(0), then: LrDecay::Constant };
-        Self { rule, schedule, clip_row_norm: None, l2_decay: 0.0, frozen: false }
+        Self { rule, schedule, clip_row_norm: None, l2_decay: 0.0, projection: None, frozen: false }
     }
 
     /// Rejects invalid hyperparameters. The error names the invalid field.
@@ -225,6 +234,7 @@ impl OptimizerSpec {
             Rule::RmsProp(rms_prop) => rms_prop.validate(),
             Rule::Adam(adam) => adam.validate(),
             Rule::AdamW(adam) => adam.validate(),
+            Rule::SparseAdam(adam) => adam.validate(),
             Rule::Ftrl(ftrl) => ftrl.validate(),
             Rule::Average(average) => average.validate(),
             Rule::Merge(merge) => merge.validate(),
@@ -240,6 +250,11 @@ impl OptimizerSpec {
         self.schedule.validate()?;
         if let Some(norm) = self.clip_row_norm {
             require_positive("clip_row_norm", norm)?;
+        }
+        if let Some(projection) = &self.projection {
+            projection.validate()?;
+            let rule = "used with an optimizer";
+            require(self.is_trainable(), projection.name(), projection.norm, rule)?;
         }
         require_non_negative("l2_decay", self.l2_decay)?;
         let conflict = match &self.rule {
@@ -269,7 +284,7 @@ impl OptimizerSpec {
             Rule::Adagrad(_) => &Adagrad::SLOTS,
             Rule::RowwiseAdagrad(_) => &RowwiseAdagrad::SLOTS,
             Rule::RmsProp(rms_prop) => rms_prop.slots(),
-            Rule::Adam(_) => &Adam::SLOTS,
+            Rule::Adam(_) | Rule::SparseAdam(_) => &Adam::SLOTS,
             Rule::AdamW(_) => &AdamW::SLOTS,
             Rule::Ftrl(_) => &Ftrl::SLOTS,
         }
@@ -306,7 +321,9 @@ impl OptimizerSpec {
     #[must_use]
     pub fn scalars(&self, step: u64, time: impl Into<ScheduleTime>) -> StepScalars {
         let (beta1_power, beta2_power) = match &self.rule {
-            Rule::Adam(Adam { beta1, beta2, .. }) | Rule::AdamW(AdamW { beta1, beta2, .. }) => {
+            Rule::Adam(Adam { beta1, beta2, .. })
+            | Rule::AdamW(AdamW { beta1, beta2, .. })
+            | Rule::SparseAdam(SparseAdam { beta1, beta2, .. }) => {
                 (power(*beta1, step.max(1)), power(*beta2, step.max(1)))
             }
             _ => (0.0, 0.0),
@@ -334,6 +351,7 @@ impl OptimizerSpec {
             Rule::RmsProp(rms_prop) => Kernel::RmsProp(rms_prop.kernel(scalars)),
             Rule::Adam(adam) => Kernel::Adam(adam.kernel(scalars)),
             Rule::AdamW(adam) => Kernel::Adam(adam.kernel(scalars)),
+            Rule::SparseAdam(adam) => Kernel::Adam(adam.kernel(scalars)),
             Rule::Ftrl(ftrl) => Kernel::Ftrl(ftrl.kernel(scalars)),
             Rule::Average(average) => Kernel::Average(*average),
             Rule::Merge(merge) => Kernel::Merge(*merge),
@@ -346,7 +364,7 @@ impl OptimizerSpec {
             l2: self.l2_decay,
             scale: 1.0,
         });
-        Update { kernel, modified, instructions }
+        Update { kernel, modified, projection: self.projection, instructions }
     }
 
     /// Builds the update and calls [`Update::apply`] on a single row or block.
@@ -366,6 +384,7 @@ impl OptimizerSpec {
 pub struct Update {
     kernel: Kernel,
     modified: Option<Modified>,
+    projection: Option<Projection>,
     instructions: InstructionSet,
 }
 
@@ -401,7 +420,10 @@ impl Update {
             weights.len() * FLOAT_BYTES,
             "gradient length must match the row"
         );
-        self.run(std::iter::once(Row { weights, state, bytes: gradient })) as u32
+        self.project(weights);
+        let skipped = self.run(std::iter::once(Row { weights, state, bytes: gradient }));
+        self.project(weights);
+        skipped as u32
     }
 
     /// Like [`Update::apply`], for many rows. Each row has `dim` weights followed by its slots, and
@@ -418,11 +440,29 @@ impl Update {
             rows.len() * dim * FLOAT_BYTES,
             "gradient length must match the rows"
         );
-        match dim {
+        self.project_all(dim, rows);
+        let skipped = match dim {
             // When the compiler knows that a row is exactly one group, it eliminates the inner
             // loop.
             row::WIDE => self.run(row::with_gradients(|| row::WIDE, rows, gradients)),
             _ => self.run(row::with_gradients(move || dim, rows, gradients)),
+        };
+        self.project_all(dim, rows);
+        skipped
+    }
+
+    /// An update also starts with this, because its gradient is that of the row as it was read.
+    #[inline]
+    fn project(&self, weights: &mut [f32]) {
+        if let Some(projection) = &self.projection {
+            projection.apply(weights);
+        }
+    }
+
+    #[inline]
+    fn project_all(&self, dim: usize, rows: &mut [&mut [f32]]) {
+        if let Some(projection) = &self.projection {
+            rows.iter_mut().for_each(|row| projection.apply(&mut row[..dim]));
         }
     }
 

@@ -6,7 +6,7 @@ use crate::hash::salt;
 use crate::id::{ShardId, VariableId};
 use crate::model::history::OptimizerHistory;
 use crate::model::init::Init;
-use crate::model::optimizer::{OptimizerSpec, Rule};
+use crate::model::optimizer::{OptimizerSpec, Projection, Rule};
 use crate::model::parameter::InvalidParameter;
 use crate::model::storage::{RowLayout, Storage};
 use crate::routing::Router;
@@ -226,6 +226,16 @@ impl VariableSpec {
                 check_range("table.dim", table.dim.into(), 1, DIM_MAX.into())?;
                 check_name("table.group", &table.group)?;
                 table.storage.validate()?;
+                if let Some(Projection { width, .. }) = self.optimizer.projection
+                    && width != 0
+                    && !table.dim.is_multiple_of(width)
+                {
+                    let problem = format!(
+                        "is {width}, but must divide the dimension of table {:?}, which is {}",
+                        self.name, table.dim
+                    );
+                    return Err(InvalidSpec::new("norm_width", problem));
+                }
                 Ok(table.init.validate()?)
             }
             Shape::Dense(dense) => {
@@ -234,6 +244,8 @@ impl VariableSpec {
                     OptimizerSpec { rule: Rule::Count(_), .. } => Some("count"),
                     OptimizerSpec { rule: Rule::Latest(_), .. } => Some("latest"),
                     OptimizerSpec { clip_row_norm: Some(_), .. } => Some("clip_row_norm"),
+                    OptimizerSpec { rule: Rule::SparseAdam(_), .. } => Some("sparse_adam"),
+                    OptimizerSpec { projection: Some(projection), .. } => Some(projection.name()),
                     _ => None,
                 };
                 if let Some(what) = for_rows {

@@ -2,7 +2,7 @@
 //! The optimizers run on the servers.
 
 use downpour_core::model::optimizer as core;
-use downpour_core::model::optimizer::{Length, LrDecay, OptimizerSpec, Rule, Schedule};
+use downpour_core::model::optimizer::{Length, LrDecay, OptimizerSpec, Projection, Rule, Schedule};
 
 /// Options shared by all optimizers.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -10,6 +10,7 @@ struct CommonOptions {
     schedule: Schedule,
     clip_row_norm: Option<f32>,
     l2_decay: f32,
+    projection: Option<Projection>,
     frozen: bool,
 }
 
@@ -77,13 +78,22 @@ macro_rules! optimizer {
                 self.common.clip_row_norm = Some(norm);
                 self
             }
+
+            /// Keeps each embedding row within a norm, or at a fixed one. For tables only. Default:
+            /// no constraint.
+            #[must_use]
+            pub fn projection(mut self, projection: Projection) -> Self {
+                self.common.projection = Some(projection);
+                self
+            }
         }
 
         impl From<$name> for OptimizerSpec {
             fn from(optimizer: $name) -> Self {
-                let CommonOptions { schedule, clip_row_norm, l2_decay, frozen } = optimizer.common;
+                let CommonOptions { schedule, clip_row_norm, l2_decay, projection, frozen } =
+                    optimizer.common;
                 let rule = Rule::$name(optimizer.rule);
-                Self { rule, schedule, clip_row_norm, l2_decay, frozen }
+                Self { rule, schedule, clip_row_norm, l2_decay, projection, frozen }
             }
         }
     };
@@ -198,6 +208,20 @@ optimizer!(
     )
 );
 optimizer!(
+    /// [`Adam`] as `torch.optim.SparseAdam` computes it, with epsilon inside the bias correction.
+    /// For tables only.
+    SparseAdam { beta1: 0.9, beta2: 0.999, epsilon: 1e-8 },
+    (
+        /// Sets the decay rates of the running means of the gradient and its square. Default: (0.9,
+        /// 0.999).
+        betas(beta1: f64, beta2: f64)
+    ),
+    (
+        /// Sets the term added to the denominator for numerical stability. Default: 1e-8.
+        epsilon(epsilon: f32)
+    )
+);
+optimizer!(
     /// FTRL-Proximal (McMahan et al., 2013), for sparse linear models that are initialized to zero.
     ///
     /// A weight stays exactly 0 until its accumulated gradient exceeds `l1`. The learning rate is
@@ -231,6 +255,7 @@ mod tests {
             .cosine(90, 0.25)
             .clip_row_norm(2.0)
             .decay(0.1)
+            .projection(Projection::max_norm(3.0))
             .into();
         let rule = core::Adam { learning_rate: 0.5, beta1: 0.8, beta2: 0.9, epsilon: 1e-8 };
         let schedule = Schedule {
@@ -242,6 +267,7 @@ mod tests {
             schedule,
             clip_row_norm: Some(2.0),
             l2_decay: 0.1,
+            projection: Some(Projection::max_norm(3.0)),
             frozen: false,
         };
         assert_eq!(spec, expected);
@@ -253,7 +279,7 @@ mod tests {
 
     #[test]
     fn defaults_are_valid() {
-        let all: [OptimizerSpec; 8] = [
+        let all: [OptimizerSpec; 9] = [
             Sgd::lr(0.1).into(),
             Momentum::lr(0.1).into(),
             Adagrad::lr(0.1).into(),
@@ -261,6 +287,7 @@ mod tests {
             RmsProp::lr(0.1).into(),
             Adam::lr(0.1).into(),
             AdamW::lr(0.1).into(),
+            SparseAdam::lr(0.1).into(),
             Ftrl::lr(0.1).into(),
         ];
         assert!(all.iter().all(|spec| spec.validate().is_ok()));

@@ -395,6 +395,29 @@ impl Optimizers {
         self.change_selected("*", |_, _| {})
     }
 
+    /// Applies the projections that this process has declared, if the job lacks any. They change
+    /// what a lookup returns, so they cannot wait for a training loop.
+    pub(super) fn apply_projections(&self) -> Result<()> {
+        let job = self.connection.session().state();
+        let mut changes = BTreeMap::new();
+        let state = self.state.lock();
+        for (&id, wanted) in &state.declared {
+            let known = job.view.variable(id).and_then(|table| table.declared().projection);
+            if wanted.projection.is_some() && wanted.projection != known {
+                changes.insert(id, wanted.projection);
+            }
+        }
+        drop(state);
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.change_after_pushes(|variable, now| {
+            if let Some(&projection) = changes.get(&variable.id) {
+                variable.declare(OptimizerSpec { projection, ..variable.declared() }, now);
+            }
+        })
+    }
+
     /// Applies the storage that this process has specified for a table, if the job lacks it.
     pub(super) fn apply_storage(&self, table: VariableId) -> Result<()> {
         let Some(storage) = self.state.lock().storage.get(&table).copied() else {

@@ -23,6 +23,25 @@ impl Variables {
     /// wrong or the rows do not fit. If a server reaches its memory limit meanwhile, some of the
     /// rows may have been stored.
     pub fn assign_rows(&self, table: &TableHandle, keys: &[u64], values: &[f32]) -> Result<()> {
+        self.write_rows(table, keys, values, Content::Weights)
+    }
+
+    /// Like [`Self::assign_rows`], but the rows keep their optimizer state. Use it to correct rows
+    /// during training.
+    ///
+    /// # Errors
+    /// Fails as [`Self::assign_rows`] does.
+    pub fn update_rows(&self, table: &TableHandle, keys: &[u64], values: &[f32]) -> Result<()> {
+        self.write_rows(table, keys, values, Content::WeightsKeepingState)
+    }
+
+    fn write_rows(
+        &self,
+        table: &TableHandle,
+        keys: &[u64],
+        values: &[f32],
+        content: Content,
+    ) -> Result<()> {
         // A budget that this process has declared would otherwise apply only after the write.
         self.optimizers.apply_storage(table.id())?;
         let state = self.connection.session().state();
@@ -30,7 +49,6 @@ impl Variables {
         if budget.is_some() || values.len() > SMALL_WRITE_FLOATS {
             self.check_room(table, keys)?;
         }
-        let content = Content::Weights;
         let write = || self.assign(table, keys, values, content);
         if values.len() <= SMALL_WRITE_FLOATS {
             return write();
@@ -102,7 +120,8 @@ impl Variables {
     ) -> Result<()> {
         let mut scan = self.connection.session().scan(table.id());
         while let Some(page) = self.connection.cluster().block_on_interruptible(scan.next())? {
-            let piece = crate::Piece::from(page).without_state(table.dim() as usize);
+            let mut piece = crate::Piece::from(page).without_state(table.dim() as usize);
+            self.connection.session().state().view.project(table.id(), &mut piece.values);
             each(&piece.keys, &piece.values);
         }
         Ok(())

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use downpour_core::model::init::Init;
+use downpour_core::model::optimizer::Projection;
 use downpour_core::model::spec::Variable;
 use downpour_features::schema::Part;
 use downpour_features::{Schema, Source};
@@ -150,6 +151,31 @@ pub struct TableInfo {
     /// Whether the model computes IDs from these rows, which are then neither rounded nor dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub decides_ids: bool,
+    /// The constraint that a reader applies to every row, including initial ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub projection: Option<ProjectionInfo>,
+}
+
+/// A [`Projection`] with an `f64` norm, so that readers in other languages get the exact value.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub struct ProjectionInfo {
+    pub norm: f64,
+    pub is_fixed: bool,
+    pub norm_type: u8,
+    pub width: u32,
+}
+
+impl From<Projection> for ProjectionInfo {
+    fn from(Projection { norm, is_fixed, norm_type, width }: Projection) -> Self {
+        Self { norm: norm.into(), is_fixed, norm_type, width }
+    }
+}
+
+impl From<ProjectionInfo> for Projection {
+    fn from(ProjectionInfo { norm, is_fixed, norm_type, width }: ProjectionInfo) -> Self {
+        Self { norm: norm as f32, is_fixed, norm_type, width }
+    }
 }
 
 /// An [`Init`] with `f64` fields, so that readers in other languages get the exact values.

@@ -44,7 +44,7 @@ impl VariableState {
             Parameters::Table(table) => {
                 let width = values.len() / FLOAT_BYTES / keys.len().max(1);
                 let columns_fit = match has_state {
-                    true => first_column == 0 && width == table.width(),
+                    true => first_column == 0 && width == table.width() && !assignment.keeps_state,
                     false => width > 0 && first_column as usize + width <= table.dim(),
                 };
                 // Without rows, an assignment only sets the table's step count.
@@ -53,7 +53,9 @@ impl VariableState {
                     || (columns_fit && table::fits(&assignment.keys, values, width * FLOAT_BYTES))
             }
             Parameters::Dense(dense) => {
-                first_column == 0 && dense.assigned_bytes(keys, has_state) == Some(values.len())
+                first_column == 0
+                    && !assignment.keeps_state
+                    && dense.assigned_bytes(keys, has_state) == Some(values.len())
             }
         };
         if !fits || !self.partition.contains_all(keys) {
@@ -73,7 +75,8 @@ impl VariableState {
             Parameters::Table(_) if keys.is_empty() => {}
             Parameters::Table(table) => {
                 let stamp = RowStamp::new(lsn, assignment.imported);
-                table.assign(keys, assignment.first_column as usize, values, stamp);
+                let first_column = assignment.first_column as usize;
+                table.assign(keys, first_column, values, stamp, assignment.keeps_state);
             }
             Parameters::Dense(dense) => dense.assign(keys, assignment.steps.is_some(), values, lsn),
         }

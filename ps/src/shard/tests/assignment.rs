@@ -9,7 +9,7 @@ use downpour_proto::tensor::Keys;
 
 use super::fixture::*;
 use crate::shard::{Contact, Shard};
-use crate::storage::record::Update;
+use crate::storage::record::{Change, Update};
 
 const WEIGHTS: (u32, Option<u64>) = (0, None);
 
@@ -41,6 +41,33 @@ fn assignment_replaces_weights_and_state_on_every_replica() {
     assert_eq!(stored(&primary, DENSE), (vec![4.0; 15], Some(9)));
     assert_eq!(send(&mut primary, assignment(DENSE, &[2], &[5.0; 5], WEIGHTS)), None);
     assert_eq!(stored(&primary, DENSE).0, [[5.0; 5], [0.0; 5], [0.0; 5]].concat());
+    replicate(&mut primary, &mut backup);
+    assert_eq!(encoded(&primary), encoded(&backup));
+}
+
+#[test]
+fn assignment_can_keep_the_optimizer_state_of_rows() {
+    let keeping = |mut update: Update| {
+        if let Change::Assignment(assignment) = &mut update.change {
+            assignment.keeps_state = true;
+        }
+        update
+    };
+    let [mut primary, mut backup] = cluster();
+    assert_eq!(send(&mut primary, rows(EMBEDDING, 3, &[5], 1.0)), None);
+    let mut expected = stored(&primary, EMBEDDING).0;
+    expected[..3].fill(7.0);
+    // Key 6 is new, so it starts with the initial state.
+    expected.extend([7.0, 7.0, 7.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0]);
+    let update = keeping(assignment(EMBEDDING, &[5, 6], &[7.0; 6], WEIGHTS));
+    assert_eq!(send(&mut primary, update), None);
+    assert_eq!(stored(&primary, EMBEDDING).0, expected);
+    for update in [
+        assignment(EMBEDDING, &[5], &[3.0; 9], (0, Some(40))),
+        assignment(DENSE, &[2], &[5.0; 5], WEIGHTS),
+    ] {
+        assert_eq!(send(&mut primary, keeping(update)), Some(RejectionReason::WrongShape));
+    }
     replicate(&mut primary, &mut backup);
     assert_eq!(encoded(&primary), encoded(&backup));
 }

@@ -187,7 +187,7 @@ pub(crate) fn assignment(
     let keys = raw_keys(keys);
     let values = raw_floats(values.iter().copied());
     let assignment =
-        downpour_proto::v1::Assignment { keys, values, first_column, steps, imported: false };
+        downpour_proto::v1::Assignment { keys, values, first_column, steps, ..Default::default() };
     update(variable, Change::Assignment(assignment))
 }
 

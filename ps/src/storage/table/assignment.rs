@@ -11,13 +11,14 @@ use crate::storage::index::{BATCH, NONE};
 impl Table {
     /// Overwrites the floats from `first_column` on in the row of each of `keys`, which must be
     /// unique and not empty. `values` has the same number of floats for each key. The optimizer
-    /// state is reset unless they cover it. An imported row stays imported.
+    /// state is reset unless they cover it or `keeps_state`. An imported row stays imported.
     pub(crate) fn assign(
         &mut self,
         keys: Keys<'_>,
         first_column: usize,
         values: &[u8],
         stamp: RowStamp,
+        keeps_state: bool,
     ) {
         let Settings { dim, layout, optimizer, .. } = *self.settings;
         let width = values.len() / FLOAT_BYTES / keys.len();
@@ -32,7 +33,9 @@ impl Table {
                 let stamp =
                     RowStamp::new(stamp.lsn(), stamp.is_imported() || self.is_imported(row));
                 overwrite(layout, self.restamp(row, stamp), |row| {
-                    optimizer.init_state(&mut row[dim..layout.floats]);
+                    if !keeps_state {
+                        optimizer.init_state(&mut row[dim..layout.floats]);
+                    }
                     let columns = row[first_column..].iter_mut();
                     columns.zip(floats(values)).for_each(|(old, new)| *old = new);
                 });

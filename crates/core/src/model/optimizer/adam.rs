@@ -31,8 +31,8 @@ use crate::model::parameter::InvalidParameter;
 /// # Sparse updates
 ///
 /// Updates are lazy, as in `SparseAdam`: a row's m and v decay only when the row is pushed.
-/// `SparseAdam` adds ε to √v before bias correction. Here ε is added after it, for both tables and
-/// dense variables.
+/// [`SparseAdam`](super::SparseAdam) adds ε to √v before bias correction. Here ε is added after it,
+/// for both tables and dense variables.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Adam {
     /// Learning rate.
@@ -84,8 +84,8 @@ pub(super) struct Kernel {
     beta2: f32,
     /// 1 − β2.
     one_minus_beta2: f32,
-    step_size: f32,
-    root_correction2: f32,
+    pub(super) step_size: f32,
+    pub(super) root_correction2: f32,
     epsilon: f32,
     /// Factor applied to the weight for decay: 1 − lr·λ for [`AdamW`](super::AdamW), and exactly 1
     /// (no effect) for [`Adam`].

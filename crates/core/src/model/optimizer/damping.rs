@@ -177,6 +177,11 @@ impl Update {
             *visible = *old;
         }
         row.pulled_as.round(buffer.as_flattened_mut());
+        if let Some(projection) = &self.projection {
+            // The worker has projected what it received, and that is no part of the step.
+            projection.apply_to_bytes(buffer);
+            projection.apply_to_bytes(old);
+        }
         let moved = without_share(project(buffer)) - without_share(row.summary);
         let factor = row.rate_factor();
         let lowered = self.with_less_momentum(row.missed_updates);
@@ -195,6 +200,7 @@ impl Update {
             for ((new, old), step) in weights.iter_mut().zip(&*old).zip(&*buffer) {
                 *new = (float(*old) + scale * float(*step)).clamp(f32::MIN, f32::MAX);
             }
+            self.project(weights);
         }
         skipped
     }

@@ -2,7 +2,7 @@
 
 use super::{
     Adagrad, Adam, AdamW, Ftrl, Length, LrDecay, Momentum, OptimizerSpec, RmsProp, RowwiseAdagrad,
-    Rule, Sgd,
+    Rule, Sgd, SparseAdam,
 };
 use crate::setting::Setting;
 
@@ -20,6 +20,7 @@ pub enum OptimizerKind {
     RmsProp,
     Adam,
     AdamW,
+    SparseAdam,
     Ftrl,
 }
 
@@ -81,6 +82,7 @@ impl OptimizerKind {
             Rule::RmsProp(_) => Self::RmsProp,
             Rule::Adam(_) => Self::Adam,
             Rule::AdamW(_) => Self::AdamW,
+            Rule::SparseAdam(_) => Self::SparseAdam,
             Rule::Ftrl(_) => Self::Ftrl,
             Rule::Average(_) | Rule::Merge(_) | Rule::Count(_) | Rule::Latest(_) => return None,
         })
@@ -114,6 +116,9 @@ impl OptimizerKind {
             Self::Adam => Rule::Adam(Adam { learning_rate, beta1, beta2, epsilon }),
             Self::AdamW => {
                 Rule::AdamW(AdamW { learning_rate, beta1, beta2, epsilon, weight_decay: 0.01 })
+            }
+            Self::SparseAdam => {
+                Rule::SparseAdam(SparseAdam { learning_rate, beta1, beta2, epsilon })
             }
             Self::Ftrl => Rule::Ftrl(Ftrl { learning_rate, beta: 1.0, l1: 0.0, l2: 0.0 }),
         }

@@ -15,6 +15,7 @@ impl Rule {
             Rule::RmsProp(rule) => &mut rule.learning_rate,
             Rule::Adam(rule) => &mut rule.learning_rate,
             Rule::AdamW(rule) => &mut rule.learning_rate,
+            Rule::SparseAdam(rule) => &mut rule.learning_rate,
             Rule::Ftrl(rule) => &mut rule.learning_rate,
             Rule::Average(_) | Rule::Merge(_) | Rule::Count(_) | Rule::Latest(_) => return None,
         })
@@ -59,6 +60,7 @@ impl OptimizerSpec {
         let mut merged = Self {
             clip_row_norm: pick(self.clip_row_norm, old.clip_row_norm, new.clip_row_norm),
             l2_decay: pick(self.l2_decay, old.l2_decay, new.l2_decay),
+            projection: pick(self.projection, old.projection, new.projection),
             frozen: pick(self.frozen, old.frozen, new.frozen),
             ..self
         };
@@ -106,7 +108,7 @@ impl OptimizerSpec {
 
     /// Returns the name and value of every setting, starting with the optimizer and its rate.
     fn settings(&self) -> Vec<(&'static str, String)> {
-        let Self { rule, schedule, clip_row_norm, l2_decay, frozen } = self;
+        let Self { rule, schedule, clip_row_norm, l2_decay, projection, frozen } = self;
         macro_rules! rules {
             ($($name:literal => $rule:ident { $($field:ident),* })*) => {
                 match rule {
@@ -124,6 +126,7 @@ impl OptimizerSpec {
             "rms_prop" => RmsProp { alpha, epsilon, momentum }
             "adam" => Adam { beta1, beta2, epsilon }
             "adam_w" => AdamW { beta1, beta2, epsilon, weight_decay }
+            "sparse_adam" => SparseAdam { beta1, beta2, epsilon }
             "ftrl" => Ftrl { beta, l1, l2 }
             "average" => Average { momentum }
             "merge" => Merge { rule }
@@ -138,6 +141,7 @@ impl OptimizerSpec {
             ("schedule", schedule.then.to_string()),
             ("clip_row_norm", clip_row_norm.map_or("none".into(), |norm| norm.to_string())),
             ("decay", l2_decay.to_string()),
+            ("projection", projection.map_or("none".into(), |rule| rule.to_string())),
             ("frozen", if *frozen { "yes" } else { "no" }.into()),
         ]);
         settings

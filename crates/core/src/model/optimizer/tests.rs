@@ -34,6 +34,7 @@ fn all(learning_rate: f32) -> Vec<OptimizerSpec> {
         adam(learning_rate),
         AdamW { learning_rate, beta1: 0.9, beta2: 0.999, epsilon, weight_decay: 0.01 }.into(),
         Ftrl { learning_rate, beta: 1.0, l1: 0.01, l2: 0.1 }.into(),
+        SparseAdam { learning_rate, beta1: 0.9, beta2: 0.999, epsilon }.into(),
     ]
 }
 
@@ -91,6 +92,7 @@ fn state_layout_matches_the_checkpoint_format() {
         (32, vec![("adam_m", 16), ("adam_v", 16)]),
         (32, vec![("adam_m", 16), ("adam_v", 16)]),
         (32, vec![("ftrl_z", 16), ("ftrl_n", 16)]),
+        (32, vec![("adam_m", 16), ("adam_v", 16)]),
     ];
     assert_eq!(layout, expected);
 }
@@ -371,6 +373,12 @@ fn apply_by_definition(
             Rule::AdamW(AdamW { beta1, beta2, epsilon, weight_decay, .. }) => {
                 let retained = (1.0 - f64::from(lr) * f64::from(weight_decay)) as f32;
                 w * retained - adam_step(state, i, g, beta1, beta2, epsilon)
+            }
+            Rule::SparseAdam(SparseAdam { beta1, beta2, epsilon, .. }) => {
+                adam_step(state, i, g, beta1, beta2, epsilon);
+                let step_size = (f64::from(lr) / (1.0 - scalars.beta1_power)) as f32;
+                let step_size = step_size * (1.0 - scalars.beta2_power).sqrt() as f32;
+                w - step_size * state[i] / (state[dim + i].sqrt() + epsilon)
             }
             Rule::Ftrl(Ftrl { beta, l1, l2, .. }) => {
                 let root = state[dim + i].sqrt();
