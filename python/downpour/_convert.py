@@ -161,7 +161,9 @@ def _options(module: nn.Module) -> dict[str, Any]:
     """Returns the arguments that both kinds of module have."""
     is_bag = isinstance(module, nn.EmbeddingBag | EmbeddingBag)
     names = ["mode", "include_last_offset"] if is_bag else ["scale_grad_by_freq"]
-    return {name: getattr(module, name) for name in ("padding_idx", "max_norm", "norm_type", *names)}
+    return {
+        name: getattr(module, name) for name in ("padding_idx", "max_norm", "norm_type", *names)
+    }
 
 
 def _replacement(module: _Plain, name: str, users: Iterable[nn.Module]) -> nn.Module:

@@ -28,11 +28,12 @@ class Brief:
 
 @dataclass(frozen=True)
 class Rule:
-    """A class of `torch.optim` with its options, and the options of a schedule of the job."""
+    """A class of `torch.optim` with its options, a schedule of the job, and a projection."""
 
     name: str
     options: Options
     schedule: Options = field(default_factory=dict)
+    projection: Options = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -293,4 +294,10 @@ def programs(draw, workers=(1, 1, 2, 3), sources=("own", "own", "prefetch", "loa
         )
     if _chance(draw, 2):
         program = replace(program, scheduler=_scheduler(draw, program))
+    if _chance(draw, 4):
+        projection = {
+            draw(_one_of("max_norm", "fixed_norm")): 0.7,
+            "norm_type": draw(_one_of(2, 1)),
+        }
+        program = replace(program, sparse=replace(program.sparse, projection=projection))
     return replace(program, runs=tuple(_run(draw, program, count) for count in counts))

@@ -101,6 +101,7 @@ class Update:
         self.optimizer = getattr(torch.optim, rule.name)([parameter], **rule.options)
         #: For a table, the rows that have received a gradient in this round.
         self.used_rows: set[int] | None = None
+        self._project()
 
     def apply(self, group: dict, trained: Totals) -> None:
         [own_group] = self.optimizer.param_groups
@@ -110,6 +111,16 @@ class Update:
             self.optimizer.step()
         elif self.used_rows:
             self._step_used_rows()
+            self._project()
+
+    @torch.no_grad()
+    def _project(self) -> None:
+        options = self.rule.projection
+        if "max_norm" in options:
+            self.parameter.renorm_(options["norm_type"], 0, options["max_norm"])
+        elif "fixed_norm" in options:
+            unit = nn.functional.normalize(self.parameter, options["norm_type"])
+            self.parameter.copy_(options["fixed_norm"] * unit)
 
     @torch.no_grad()
     def _step_used_rows(self) -> None:

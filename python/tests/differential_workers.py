@@ -73,7 +73,7 @@ def initial_rows(cluster: downpour.Cluster) -> Results:
 
 
 def _rule(rule: Rule) -> downpour.optim.Rule:
-    return getattr(downpour.optim, rule.name)(**rule.options, **rule.schedule)
+    return getattr(downpour.optim, rule.name)(**rule.options, **rule.schedule, **rule.projection)
 
 
 def _optimizer(program: Program, job: downpour.Job, model: Model) -> downpour.Optimizer:

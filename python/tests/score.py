@@ -381,6 +381,17 @@ def stored_rows(table, at):
     return rows * table["scales"][at, :1] + table["scales"][at, 1:] if "scales" in table else rows
 
 
+def projected(rows, projection):
+    """Applies a table's limit on the norm, if it has one."""
+    if projection is None:
+        return rows
+    vectors = rows.reshape(-1, projection["width"] or rows.shape[1]).astype(np.float64)
+    norms = np.linalg.norm(vectors, projection["norm_type"], axis=1, keepdims=True)
+    is_scaled = norms > (0 if projection["is_fixed"] else projection["norm"])
+    factors = np.divide(projection["norm"], norms, out=np.ones_like(norms), where=is_scaled)
+    return (vectors * factors).astype(np.float32).reshape(rows.shape)
+
+
 def pooled(f):
     t, key = spec["tables"][f["table"]], key_function(f)
     bags = [[(key(v), w) for v, w in bag] for bag in values(f)]
@@ -390,6 +401,7 @@ def pooled(f):
     position = np.minimum(np.searchsorted(stored_keys, keys), max(len(stored_keys) - 1, 0))
     if len(stored_keys):
         rows[stored_keys[position] == keys] = stored_rows(tables[f["table"]], position[stored_keys[position] == keys])
+    rows = projected(rows, t.get("projection"))
     weight = np.array([w for bag in bags for _, w in bag], np.float32)
 
     def sum_by_bag(x):

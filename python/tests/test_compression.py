@@ -100,6 +100,42 @@ def test_only_large_trained_variables_are_rounded(compressed):
         assert model.layer.weight.equal(before.layer.weight) != is_trained
 
 
+def test_small_values_beside_a_large_one_stay_precise(compressed):
+    torch.manual_seed(0)
+    values = 0.02 * torch.randn(len(KEYS), 17)
+    values[::2, 0] = 5.0
+    model = torch.nn.Module()
+    # Two packs, so that the longer rows of the first must not shift those of the second.
+    model.narrow = downpour.nn.Embedding.from_pretrained("narrow", values, freeze=False)
+    model.wide = downpour.nn.Embedding.from_pretrained("wide", values.repeat(1, 5), freeze=False)
+    model.dense = torch.nn.Parameter(values.repeat(2, 1))
+    optimizer = compressed.optimizer(model, SGD(1.0), SGD(1.0))
+    for keys in compressed.prefetch([KEYS] * 2, lambda keys: {"narrow": keys, "wide": keys}):
+        pulled = torch.cat([model.narrow(keys), model.wide(keys), model.dense[: len(KEYS)]], 1)
+        error = (pulled - values.repeat(1, 7)).abs()[values.repeat(1, 7) < 1]
+        assert 0 < error.max() < 5e-4
+        descend(optimizer, 0 * pulled.sum())
+
+
+def test_small_gradients_beside_a_large_one_stay_precise(compressed):
+    table = downpour.nn.Embedding("t", 17, init=downpour.init.Constant(0.0))
+    optimizer = compressed.optimizer(table, SGD(1.0))
+    gradient = 1e-6 * (1 + torch.rand(len(KEYS), 17))
+    gradient[:, 0] = 5.0
+    descend(optimizer, (table(KEYS) * gradient).sum())
+    assert 0 < (rows(compressed) / -gradient - 1).abs().max() < 0.25
+
+
+def test_limit_on_the_norm_survives_compression(compressed):
+    table = downpour.nn.Embedding("t", 16, max_norm=0.999, init=downpour.init.Normal(std=1.0))
+    optimizer = compressed.optimizer(table, SGD(1.0))
+    for _ in range(2):
+        pulled = table(KEYS)
+        assert not pulled.equal(rows(compressed))
+        assert pulled.double().norm(dim=1).max() <= np.float32(0.999)
+        descend(optimizer, 0 * pulled.sum())
+
+
 def test_trained_model_and_its_export_are_exact(cluster, compressed, tmp_path):
     model, _ = fit(compressed)
     expected = stored(cluster, compressed).layer(rows(compressed)).mean(1).detach()

@@ -75,7 +75,7 @@ def test_what_cannot_be_kept_is_refused_whole():
     tied = nn.Sequential(nn.Embedding(3, 2), nn.Linear(2, 3))
     tied[1].weight = tied[0].weight
     normed = nn.utils.parametrizations.weight_norm(nn.Embedding(3, 2))
-    for module in (Scaled(3, 2), tied, normed, nn.Embedding(3, 2, max_norm=1)):
+    for module in (Scaled(3, 2), tied, normed, nn.Embedding(3, 2, max_norm=1, norm_type=3)):
         model = nn.Sequential(nn.Embedding(3, 2), module)
         with pytest.raises(ValueError, match=r"cannot convert 1.*exclude"):
             downpour.convert(model)

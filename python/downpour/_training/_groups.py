@@ -13,13 +13,25 @@ from downpour._training._mirror import Definition, Variable
 from downpour._training._model import AttachedModel
 from downpour.errors import UsageError
 from downpour.nn._rows import TableDefinition, TableRows
-from downpour.optim import PROJECTION_OPTIONS, ROW_OPTIONS, SCHEDULE_OPTIONS, SGD, Adagrad, Adam, AdamW, RMSprop, Rule, SparseAdam
+from downpour.optim import (
+    PROJECTION_OPTIONS,
+    ROW_OPTIONS,
+    SCHEDULE_OPTIONS,
+    SGD,
+    Adagrad,
+    Adam,
+    AdamW,
+    RMSprop,
+    Rule,
+    SparseAdam,
+)
 
 Member = TableRows | Variable
 RuleSource = Rule | type[torch.optim.Optimizer] | partial[torch.optim.Optimizer]
 
 _RULES: dict[type, Callable[..., Rule]] = {
-    getattr(torch.optim, rule.__name__): rule for rule in (SGD, Adagrad, RMSprop, Adam, AdamW, SparseAdam)
+    getattr(torch.optim, rule.__name__): rule
+    for rule in (SGD, Adagrad, RMSprop, Adam, AdamW, SparseAdam)
 }
 
 #: The options that every rule accepts, although it lists them only if they are set.

@@ -163,7 +163,7 @@ class AttachedModel:
                     raise ValueError(
                         f"model has two modules for table {table.name!r} that differ in "
                         "embedding_dim, init, max_norm or requires_grad; make them equal or rename "
-"one"
+                        "one"
                     )
                 self.table_of[id(own)] = rows
                 self._table_parameters.append(own)

@@ -32,7 +32,17 @@ from typing import Any, ClassVar
 from downpour import _native
 from downpour._base import _check
 
-__all__ = ["SGD", "Adagrad", "Adam", "AdamW", "Ftrl", "RMSprop", "RowwiseAdagrad", "Rule", "SparseAdam",]
+__all__ = [
+    "SGD",
+    "Adagrad",
+    "Adam",
+    "AdamW",
+    "Ftrl",
+    "RMSprop",
+    "RowwiseAdagrad",
+    "Rule",
+    "SparseAdam",
+]
 
 _Option = float | str | tuple[float, float] | None
 
