@@ -93,7 +93,7 @@ impl OptimizerSpec {
     /// Returns true if an update depends on the number of earlier ones.
     #[must_use]
     pub const fn corrects_bias(&self) -> bool {
-        matches!(self.rule, Rule::Adam(_) | Rule::AdamW(_))
+        matches!(self.rule, Rule::Adam(_) | Rule::AdamW(_) | Rule::SparseAdam(_))
     }
 
     /// Returns true if the rule adds up gradients in a momentum buffer. Unlike the mean that Adam
