@@ -190,6 +190,7 @@ impl From<&Rule> for v1::optimizer::Kind {
                     MergeRule::Last => Self::Last(merge),
                     MergeRule::Sum => Self::Sum(merge),
                     MergeRule::Max => Self::Max(merge),
+                    MergeRule::Weight => Self::Weight(merge),
                 }
             }
             Rule::Count(_) => Self::Count(v1::Count {}),
@@ -234,6 +235,7 @@ impl From<v1::optimizer::Kind> for Rule {
             Kind::Last(merge) => merged(MergeRule::Last, merge),
             Kind::Sum(merge) => merged(MergeRule::Sum, merge),
             Kind::Max(merge) => merged(MergeRule::Max, merge),
+            Kind::Weight(merge) => merged(MergeRule::Weight, merge),
             Kind::Count(_) => Self::Count(Count),
             Kind::Latest(_) => Self::Latest(Latest),
         }

@@ -11,6 +11,7 @@ use downpour_engine::{
 use downpour_mlflow_tracking::Tracker;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
+use pyo3::types::PyBytes;
 
 use crate::arrays::{Array, FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
 use crate::data::Schema;
@@ -349,6 +350,29 @@ impl Job {
                 .iter()
                 .try_for_each(|variable| job.optimizers().set_lr_scale(variable, scale)),
         )
+    }
+
+    fn plateau_scale(&self, py: Python<'_>) -> PyResult<f32> {
+        Ok(self.0.get(py)?.job.optimizers().plateau_scale())
+    }
+
+    fn missed_steps(&self, py: Python<'_>) -> PyResult<u32> {
+        Ok(self.0.get(py)?.job.missed_steps())
+    }
+
+    fn store_optimizer_state(&self, py: Python<'_>, content: &[u8]) -> PyResult<()> {
+        let content = content.to_vec();
+        self.with_job(py, move |job| job.variables().store_workers_state(content))
+    }
+
+    fn offer_optimizer_state(&self, py: Python<'_>, content: &[u8]) -> PyResult<()> {
+        let content = content.to_vec();
+        self.with_job(py, move |job| job.variables().offer_workers_state(content))
+    }
+
+    fn optimizer_state<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyBytes>>> {
+        let content = self.with_job(py, |job| job.variables().workers_state())?;
+        Ok(content.map(|content| PyBytes::new(py, &content)))
     }
 
     fn set_optimizers(

@@ -92,6 +92,7 @@ impl Optimizer {
             "Average" => Average { momentum }.into(),
             "last" => Merge { rule: MergeRule::Last, parts, is_integer }.into(),
             "sum" => Merge { rule: MergeRule::Sum, parts, is_integer }.into(),
+            "weight" => Merge::from(MergeRule::Weight).into(),
             "max" => Merge { rule: MergeRule::Max, parts, is_integer }.into(),
             other => return Err(usage(format!("the servers have no optimizer {other:?}"))),
         };

@@ -388,6 +388,13 @@ impl Job {
         self.asynchrony().lock().staleness()
     }
 
+    /// Returns the number of steps that this worker's next gradient is expected to miss, or 0 if it
+    /// needs no correction for them.
+    #[must_use]
+    pub fn missed_steps(&self) -> u32 {
+        self.asynchrony().lock().missed_steps()
+    }
+
     /// Returns true if this worker's training steps may have had other weights than the job's
     /// model: rounded ones, or the latest ones instead of their average.
     #[must_use]

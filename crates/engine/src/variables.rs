@@ -4,8 +4,10 @@ mod initial_rows;
 mod item_set;
 mod optimizers;
 mod rows;
+mod workers_state;
 
 use std::sync::Arc;
+use std::thread::JoinHandle;
 
 use downpour_client::{JobState, PullOptions};
 use downpour_core::id::VariableId;
@@ -29,6 +31,8 @@ pub struct Variables {
     optimizers: Optimizers,
     /// Learns of every assignment, which makes earlier pulls outdated.
     asynchrony: Arc<Mutex<Asynchrony>>,
+    /// The thread of the last [`Variables::offer_workers_state`].
+    upload: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// A dense variable that this process pulls with each step.
@@ -55,7 +59,13 @@ impl DenseVariable {
 impl Variables {
     pub(crate) fn new(connection: Connection, asynchrony: Arc<Mutex<Asynchrony>>) -> Self {
         let optimizers = Optimizers::new(connection.clone());
-        Self { connection, dense: Mutex::default(), optimizers, asynchrony }
+        Self {
+            connection,
+            dense: Mutex::default(),
+            optimizers,
+            asynchrony,
+            upload: Mutex::default(),
+        }
     }
 
     pub(crate) fn optimizers(&self) -> &Optimizers {

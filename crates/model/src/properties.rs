@@ -39,6 +39,10 @@ pub static GRAPH: Attached<Graph> = Attached {
     decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
     encode: |graph| serde_json::to_vec(graph).expect("a graph serializes to JSON"),
 };
+/// The state of the optimizers with which the workers train the dense weights that they own. Only
+/// the Python SDK reads it (`docs/reference/checkpoint-format.md`).
+pub static OPTIMIZER_STATE: Attached<Vec<u8>> =
+    Attached { key: "optimizer-state", decode: |content| Ok(content.to_vec()), encode: Vec::clone };
 /// What the job's workers know of the files of its large datasets, in the stored form of
 /// `downpour_data::Inventory`.
 pub static INVENTORY: Attached<Vec<u8>> =

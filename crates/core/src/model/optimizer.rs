@@ -273,6 +273,12 @@ impl OptimizerSpec {
         !matches!(self.rule, Rule::Average(_) | Rule::Merge(_) | Rule::Count(_) | Rule::Latest(_))
     }
 
+    /// Returns true for a dense weight that the workers train with an optimizer of their own.
+    #[must_use]
+    pub const fn is_owned_by_workers(&self) -> bool {
+        matches!(self.rule, Rule::Merge(Merge { rule: MergeRule::Weight, .. }))
+    }
+
     /// Returns the optimizer slots in the order in which a row's state stores them.
     #[must_use]
     pub const fn slots(&self) -> &'static [OptimizerSlot] {

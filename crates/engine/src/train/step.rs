@@ -311,7 +311,10 @@ impl Context {
     fn has_momentum(&self) -> bool {
         let state = self.session.state();
         let mut optimizers = state.view.variables.iter().map(|variable| &variable.spec.optimizer);
-        optimizers.any(|optimizer| optimizer.has_momentum() && !optimizer.frozen)
+        // The optimizer of a worker may have a momentum too.
+        optimizers.any(|optimizer| {
+            (optimizer.has_momentum() || optimizer.is_owned_by_workers()) && !optimizer.frozen
+        })
     }
 
     fn descends_straight(&self, gradients: &[(VariableId, Vec<f32>)]) -> bool {

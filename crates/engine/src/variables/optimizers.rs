@@ -117,6 +117,17 @@ impl Optimizers {
         self.state.lock().plateau_scale = (scale < 1.0).then_some(scale);
     }
 
+    /// Returns the job's multiplier of all learning rates, which a plateau may have lowered.
+    #[must_use]
+    pub fn plateau_scale(&self) -> f32 {
+        self.state.lock().plateau_scale.unwrap_or(1.0)
+    }
+
+    /// Returns true if this process trains dense weights at rates that the job does not know.
+    fn owns_weights(&self) -> bool {
+        self.state.lock().declared.values().any(OptimizerSpec::is_owned_by_workers)
+    }
+
     /// Returns the variables of `view` that this process trains.
     fn trained<'a>(&self, view: &'a JobView) -> Vec<&'a Variable> {
         let state = self.state.lock();
@@ -159,7 +170,8 @@ impl Optimizers {
         let trained = self.trained(view);
         let job = &view.spec.name;
         let unfrozen = Vec::from_iter(trained.iter().filter(|one| !one.spec.optimizer.frozen));
-        if trained.is_empty() || !unfrozen.iter().all(|variable| variable.has_decayed(now)) {
+        let has_decayed = unfrozen.iter().all(|variable| variable.has_decayed(now));
+        if trained.is_empty() || !has_decayed || self.owns_weights() {
             return None;
         }
         why_untrainable(job, trained.iter().map(|one| one.spec.optimizer)).or_else(|| {
@@ -179,7 +191,8 @@ impl Optimizers {
         view.variables.iter_mut().for_each(|variable| self.start(variable, run, now));
         let mut unfrozen = self.trained(&view);
         unfrozen.retain(|variable| !variable.spec.optimizer.frozen);
-        if unfrozen.is_empty() || !unfrozen.iter().all(|variable| is_about_to_end(variable, now)) {
+        let is_ending = unfrozen.iter().all(|variable| is_about_to_end(variable, now));
+        if unfrozen.is_empty() || !is_ending || self.owns_weights() {
             return Ok(());
         }
         Err(Error::usage(format!(

@@ -1,4 +1,5 @@
-//! Merges the changes that workers make to a buffer (docs/reference/python.md#buffers).
+//! Merges the changes that workers make to a buffer, or to a dense weight that they own
+//! (docs/internals/protocol.md 2.21).
 
 use std::fmt;
 
@@ -8,6 +9,8 @@ use crate::model::tensor_bytes::{FLOAT_BYTES, floats};
 
 const DIGIT_BITS: usize = 16;
 const PARTS_MAX: usize = 4;
+/// Set in a pushed float of a [`MergeRule::Weight`] that is a value, and not an increase.
+const ASSIGNMENT_BIT: u32 = 1;
 
 /// How the changes that several workers make to one element of a buffer are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +22,10 @@ pub enum MergeRule {
     Sum,
     /// The element keeps the largest value.
     Max,
+    /// For a weight that the workers' own optimizers train. The increases of their steps add up,
+    /// and a value that a program has assigned replaces the element. The lowest bit of a pushed
+    /// float is set for an assignment, and is not part of the number.
+    Weight,
 }
 
 impl fmt::Display for MergeRule {
@@ -27,6 +34,7 @@ impl fmt::Display for MergeRule {
             Self::Last => "last",
             Self::Sum => "sum",
             Self::Max => "max",
+            Self::Weight => "weight",
         })
     }
 }
@@ -63,6 +71,7 @@ impl Merge {
 
     pub(super) fn validate(&self) -> Result<(), InvalidParameter> {
         let (is_valid, expected) = match (self.is_integer, self.rule) {
+            (_, MergeRule::Weight) => (self.parts == 1 && !self.is_integer, "1 float for a weight"),
             (true, _) => (matches!(self.parts, 1 | 2 | 4), "1, 2 or 4 for integers"),
             (false, MergeRule::Sum) => (self.parts == 1, "1 for a sum of floats"),
             (false, _) => (matches!(self.parts, 1 | 2), "1 or 2 for floats"),
@@ -77,6 +86,7 @@ impl Merge {
         let element = |(&before, &after): (&f32, &f32)| match self.rule {
             _ if before == after => Self::UNCHANGED,
             MergeRule::Sum => after - before,
+            MergeRule::Weight => unmarked(after - before),
             MergeRule::Last | MergeRule::Max => after + 0.0,
         };
         (before != after).then(|| before.iter().zip(after).map(element).collect())
@@ -108,6 +118,14 @@ impl Merge {
         let elements = given.iter().copied();
         match self.rule {
             MergeRule::Sum => elements.reduce(|sum, other| self.sum(sum, other)),
+            MergeRule::Weight => {
+                let pushed = elements.map(|element| element[0]).reduce(|first, second| {
+                    let mark = (first.to_bits() | second.to_bits()) & ASSIGNMENT_BIT;
+                    let both = unmarked(changed_weight(unmarked(first), second));
+                    f32::from_bits(both.to_bits() | mark)
+                })?;
+                Some([pushed, 0.0, 0.0, 0.0])
+            }
             MergeRule::Last if self.parts == 1 && !self.is_integer => {
                 // In double precision, the mean of equal values is that value.
                 let sum = elements.map(|element| f64::from(element[0])).reduce(|a, b| a + b)?;
@@ -148,6 +166,29 @@ impl Merge {
     }
 }
 
+#[inline(always)]
+fn unmarked(pushed: f32) -> f32 {
+    f32::from_bits(pushed.to_bits() & !ASSIGNMENT_BIT)
+}
+
+/// Applies one pushed float under [`MergeRule::Weight`].
+#[inline(always)]
+fn changed_weight(weight: f32, pushed: f32) -> f32 {
+    if pushed.to_bits() & ASSIGNMENT_BIT == 0 { weight + pushed } else { unmarked(pushed) }
+}
+
+/// Returns the number of weights that stay as they are, because they would not be finite.
+#[inline(always)]
+fn change_weights(weights: &mut [f32], pushed: &[u8]) -> u32 {
+    let mut skipped = 0;
+    for (weight, pushed) in weights.iter_mut().zip(floats(pushed)) {
+        let new = changed_weight(*weight, pushed);
+        *weight = if new.is_finite() { new } else { *weight };
+        skipped += u32::from(!new.is_finite());
+    }
+    skipped
+}
+
 fn integer(digits: Parts) -> i64 {
     digits
         .iter()
@@ -169,6 +210,10 @@ fn changed(bytes: &[u8]) -> Option<Parts> {
 impl row::Kernel for Merge {
     #[inline(always)]
     fn apply<G: Gradient>(&self, row: Row<'_>, _: G) -> u32 {
+        // A step changes all weights of a network, so they get a loop that can be vectorized.
+        if self.rule == MergeRule::Weight {
+            return change_weights(row.weights, row.bytes);
+        }
         let parts = self.parts as usize;
         let pushed = row.bytes.chunks_exact(parts * FLOAT_BYTES);
         let mut skipped = 0;
@@ -177,7 +222,7 @@ impl row::Kernel for Merge {
             let old = padded(stored.iter().copied());
             let new = match self.rule {
                 MergeRule::Last => given,
-                MergeRule::Sum => self.sum(old, given),
+                MergeRule::Sum | MergeRule::Weight => self.sum(old, given),
                 MergeRule::Max => self.larger(old, given),
             };
             if new[0].is_finite() {
@@ -241,6 +286,15 @@ mod tests {
         assert_eq!(merge(MergeRule::Last), [[65_534.0, -1.0], [1.0, 1.0]]);
         assert_eq!(merge(MergeRule::Sum), [[65_534.0, 1.0]; 2]);
         assert_eq!(merge(MergeRule::Max), [[1.0, 1.0]; 2]);
+    }
+
+    #[test]
+    fn weights_add_increases_and_take_assignments() {
+        let assigned = |value: f32| f32::from_bits(value.to_bits() | ASSIGNMENT_BIT);
+        let first = [0.5, assigned(4.0), 0.5, assigned(3.0), SAME];
+        let second = [0.25, 0.25, assigned(0.0), assigned(3.0), 0.0];
+        let results = merged(MergeRule::Weight.into(), &[1.0; 5], &[&first, &second]);
+        assert_eq!(results, [[1.75, 4.25, 0.0, 3.0, 1.0]; 2]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use downpour_core::model::spec::{Shape, Variable, VariableSpec};
 use downpour_core::setting::Setting;
 use downpour_model::claims::PinnedSource;
 use downpour_model::export::{FrozenBy, InitInfo};
+use downpour_model::properties::OPTIMIZER_STATE;
 
 use super::WarmStart;
 use super::overlap::Mapping;
@@ -94,6 +95,7 @@ impl<'a> Copier<'a> {
     pub(super) fn copy(&mut self, part: u32, report: ReportProgress<'_>) -> Result<()> {
         if part == 0 {
             super::positions::inherit(self.connection, &self.source)?;
+            self.inherit_workers_state()?;
         }
         let state = self.connection.session().state();
         let mut all = std::mem::take(&mut self.copied);
@@ -138,6 +140,24 @@ impl<'a> Copier<'a> {
         self.logged = logged;
         self.parts_done += 1;
         Ok(())
+    }
+
+    /// Copies the state of the workers' optimizers, if all weights that they own are taken whole.
+    fn inherit_workers_state(&self) -> Result<()> {
+        let Some((repository, manifest)) = self.source.checkpoint() else { return Ok(()) };
+        let state = self.connection.session().state();
+        let specs = state.view.variables.iter().map(|variable| &variable.spec);
+        let owned = Vec::from_iter(specs.filter(|spec| spec.optimizer.is_owned_by_workers()));
+        let is_taken = |name: &String| self.plan.taken.get(name).is_some_and(Mapping::is_identity);
+        if owned.is_empty() || !owned.iter().all(|spec| is_taken(&spec.name)) {
+            return Ok(());
+        }
+        let content = OPTIMIZER_STATE.saved_content(repository, manifest);
+        let Some(content) = self.connection.cluster().block_on_interruptible(content)? else {
+            return Ok(());
+        };
+        tracing::info!("warm start: took the state of the workers' optimizers");
+        self.variables.store_workers_state(content)
     }
 
     /// Logs what this worker has copied.
