@@ -29,7 +29,7 @@ def batches(count=15):
 
 
 def train(table, optimizer, data=None, after_step=lambda: None, scale=1.0):
-    for ids, target in data or batches():
+    for ids, target in batches() if data is None else data:
         optimizer.zero_grad()
         (scale * (table(ids) - target).square().mean()).backward()
         optimizer.step()
