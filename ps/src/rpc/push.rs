@@ -174,12 +174,17 @@ impl Header {
         for update in part.updates {
             updates.push(Update::unresolved(update)?);
         }
+        // Other shards need only the round, so that their marks wait for it even without gradients.
+        let trained = self.trained.and_then(|trained| match key.shard {
+            CLOCK_SHARD => Some(trained),
+            _ => trained.round.map(|_| StepProgress { added: Default::default(), ..trained }),
+        });
         let mut push = Push {
             session: self.session,
             sequence: part.sequence,
             clock: self.clock,
             steps: self.steps.iter().copied().map(Into::into).collect(),
-            trained: self.trained.filter(|_| key.shard == CLOCK_SHARD),
+            trained,
             rejection: None,
             updates,
         };

@@ -102,7 +102,7 @@ pub struct Push {
     pub updates: Vec<Update>,
     /// The ranges of records that the updates come from.
     pub steps: Vec<TaskStep>,
-    /// What the push adds to the job's progress. Only shard 0 gets it.
+    /// What the push adds to the job's progress. Shards other than 0 get only its round.
     pub trained: Option<StepProgress>,
 }
 

@@ -25,7 +25,7 @@ use crate::push::buffers::BufferPool;
 use crate::push::floats::Floats;
 use crate::push::outbox::OutPart;
 use crate::push::pack::{Pack, RowFormat};
-use crate::push::{DenseTensor, PushBatch};
+use crate::push::{DenseTensor, MarkedShards, PushBatch};
 
 /// The encoding overhead of a part, excluding its tensors.
 const PART_BYTES: usize = 64;
@@ -151,10 +151,14 @@ impl<'a> Encoder<'a> {
                 missed_steps: summaries.map(|_| batch.missed_steps),
                 is_in_round: !may_be_stale(rows.variable),
             };
-            let is_everywhere = (batch.counts_on_all_shards || format.is_in_round)
-                && view
-                    .variable(rows.variable)
-                    .is_some_and(|own| own.spec.optimizer.corrects_bias());
+            let spec = view.variable(rows.variable).map(|variable| &variable.spec);
+            let is_counted = (batch.counts_on_all_shards || format.is_in_round)
+                && spec.is_some_and(|spec| spec.optimizer.corrects_bias());
+            // Only an update outside the round raises a shard's mark for such updates.
+            let is_marked = matches!(batch.marked_shards, MarkedShards::All)
+                && batch.round.is_some()
+                && !format.is_in_round;
+            let is_everywhere = is_counted || is_marked;
             Pack::with_format(&mut packs, format).add(rows, summaries, partition, is_everywhere);
         }
         sources.extend(packs.into_iter().map(|pack| Source {

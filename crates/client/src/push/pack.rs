@@ -43,7 +43,7 @@ struct Table<'a> {
     partition: Partition,
     /// The gradients in wire format, if each shard's rows can be sent without copying.
     zero_copy: Option<Bytes>,
-    /// Whether a shard that has none of the rows gets an empty list, so that it counts the step.
+    /// Whether a shard that has none of the rows gets an empty list.
     is_everywhere: bool,
 }
 

@@ -585,7 +585,9 @@ impl Push {
         });
         // A batch that a process group trained again would reach its dense weights twice.
         let is_of_ranks = session.is_in_group() && !self.covered.steps.is_empty();
-        let marks_all = is_marked && (self.covered.is_group || is_of_ranks);
+        // A reshard may stop a round in the middle of a task, and needs equal marks on all shards.
+        let is_of_round = round.is_some() && !self.covered.steps.is_empty();
+        let marks_all = is_marked && (self.covered.is_group || is_of_ranks || is_of_round);
         let batch = PushBatch {
             marked_shards: if marks_all { MarkedShards::All } else { MarkedShards::None },
             clock: self.clock,
