@@ -97,11 +97,24 @@ class Memory(nn.Module):
         torch.manual_seed(0)
         self.token = nn.Embedding(100, 4)
         self.memory = nn.Embedding(SLOTS, 4)
-        self.last = nn.Embedding(SLOTS, 4)
         self.keys = nn.Linear(4, SLOTS)
 
     def forward(self, batch):
         return self.logits(batch["token"])
+
+    def logits(self, tokens):
+        query = self.token(tokens)
+        return recall(self, query + recall(self, query)).sum(1)
+
+
+class Selector(Memory):
+    """Ends with a lookup that needs nothing but its IDs, so only stages read the dense weights."""
+
+    def __init__(self):
+        super().__init__()
+        self.token = Embedding("token", 4, init=INIT)
+        self.memory = Embedding("memory", 4, init=INIT)
+        self.last = Embedding("last", 4, init=INIT)
 
     def logits(self, tokens):
         return self.last(self.slots(tokens)).sum((1, 2))
@@ -121,16 +134,8 @@ def data(tmp_path, tokens):
     return write_parquet(tmp_path / "data.parquet", token=tokens.numpy(), click=tokens.numpy() % 2)
 
 
-class Blended(Memory):
-    """Gives every table and the keys a gradient."""
-
-    def logits(self, tokens):
-        query = self.token(tokens)
-        return recall(self, query + recall(self, query)).sum(1)
-
-
 def test_fit_and_evaluate_equal_pytorch(job, tokens, data):
-    plain = Blended()
+    plain = Memory()
     model = downpour.convert(copy.deepcopy(plain))
     job.optimizer(model, SGD(0.5), SGD(0.5))
     job.fit(model, data, SCHEMA, batch_size=100, epochs=2, shuffle=False, progress=False)
@@ -149,7 +154,7 @@ def test_fit_and_evaluate_equal_pytorch(job, tokens, data):
 
 
 def test_smaller_export_and_server_keep_the_ids(cluster, job, tmp_path, tokens, data):
-    model = downpour.convert(Memory())
+    model = Selector()
     optimizer = job.optimizer(model)
 
     def train(tokens):
@@ -168,7 +173,10 @@ def test_smaller_export_and_server_keep_the_ids(cluster, job, tmp_path, tokens, 
     tables = json.loads((small / "features.json").read_text())["tables"]
     slots = model.slots(tokens)
     is_kept = slots.flatten().bincount() >= 20
-    assert [tables[name]["rows"] for name in ("token", "last")] == [100, is_kept.sum()]
+    assert [tables[name]["rows"] for name in ("token", "last")] == [
+        len(tokens.unique()),
+        is_kept.sum(),
+    ]
     exported = downpour.load(small)
     [scores] = exported.predict(rows).values()
     changes = (torch.tensor(scores).flatten() - model.logits(tokens)).abs()
