@@ -42,6 +42,7 @@ class NormLimit(NamedTuple):
             raise ValueError("max_norm must be above 0")
         return NormLimit(float(max_norm), _check.norm_type(norm_type))
 
+
 #: Rows of a converted table, by their index in its `weight`.
 RowIds = range | Keys
 

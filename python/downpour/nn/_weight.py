@@ -310,8 +310,8 @@ def reject_write(module: EmbeddingModule) -> NoReturn:
     raise UsageError(
         f"the weight of table {name!r} is read-only, because its rows are on the servers. "
         "Initialize it before downpour.convert, limit its rows with the max_norm or fixed_norm of "
-        f"the sparse rule, write rows with job.table({name!r}).write, or add the module to "
-        "`exclude`"
+        f"the sparse rule, call job.table({name!r}).write with keep_state=True, or add the "
+        "module to `exclude`"
     )
 
 
