@@ -17,6 +17,7 @@ from torch import Tensor
 from downpour import _export
 from downpour._base import _torch_private
 from downpour._evaluation import _outputs
+from downpour._training._groups import DenseSource
 from downpour._training._label_check import LabelCheck
 from downpour._training._loader import Loader, Validation
 from downpour._training._model import AttachedModel
@@ -59,7 +60,7 @@ class History(TypedDict):
 
 def fit(
     worker: Worker,
-    new_optimizer: Callable[[torch.nn.Module], Optimizer],
+    new_optimizer: Callable[..., Optimizer],
     new_loader: Callable[..., Loader],
     module: torch.nn.Module,
     data: Data | Stream,
@@ -67,9 +68,10 @@ def fit(
     validation: Validation | Data | None,
     loss: Callable[[Batch], Tensor] | None,
     outputs: Outputs,
+    dense: DenseSource | None,
     options: dict[str, object],
 ) -> History:
-    for name in options.keys() & {"dense", "groups", "lr", "optimizer", "sparse"}:
+    for name in options.keys() & {"groups", "lr", "optimizer", "sparse"}:
         raise TypeError(f"fit has no argument {name!r}; call job.optimizer(model, ...) before it")
     if isinstance(loss, torch.nn.Module) or not (loss is None or callable(loss)):
         raise TypeError("loss must be a function that takes a batch and calls the model")
@@ -79,7 +81,9 @@ def fit(
     schema = getattr(module, "schema", None) if schema is None else schema
     # The data is read more than once, which the result of `Path.glob` does not allow.
     data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
-    optimizer = _own_optimizer(worker.model, module) or new_optimizer(module)
+    optimizer = _own_optimizer(worker.model, module, dense)
+    if optimizer is None:
+        optimizer = new_optimizer(module) if dense is None else new_optimizer(module, dense=dense)
     model = worker.require_model()
     run = Run(model.step)
     is_open_ended = False
@@ -121,14 +125,21 @@ def fit(
     return history
 
 
-def _own_optimizer(model: AttachedModel | None, module: torch.nn.Module) -> Optimizer | None:
+def _own_optimizer(
+    model: AttachedModel | None, module: torch.nn.Module, dense: DenseSource | None
+) -> Optimizer | None:
     """Returns the optimizer that the user has made for the module, if there is one."""
     if model is None or not isinstance(model.optimizer, Optimizer):
         return None
     if model.root is not _torch_private.uncompiled(module):
         return None
     if not model.shares_dense:
-        raise UsageError("job.fit cannot train the dense weights with dense=None; pass a rule")
+        raise UsageError("job.fit cannot train a DistributedDataParallel model; unwrap it")
+    if dense is not None and dense != model.dense_source:
+        raise UsageError(
+            "dense: the model already has another optimizer, whose `sparse` and `groups` would be "
+            "lost; call job.optimizer(model, dense=...) before job.fit instead"
+        )
     return model.optimizer
 
 

@@ -14,7 +14,7 @@ from downpour._base import _check, _device
 from downpour._base._signals import is_failure
 from downpour._evaluation import _evaluate, _retrieval
 from downpour._evaluation._progressive import ProgressiveValidation
-from downpour._training._groups import RuleSource
+from downpour._training._groups import DenseSource, RuleSource, is_for_workers
 from downpour._training._loader import (
     Loader,
     LoaderOptions,
@@ -24,6 +24,7 @@ from downpour._training._loader import (
 )
 from downpour._training._model import ExportArguments
 from downpour._training._optimizer import Optimizer
+from downpour._training._owner import Ownership, ownership_of
 from downpour._training._prefetch import BatchIds, OwnBatch, Prefetched, Unfinished
 from downpour._training._table import Table
 from downpour._training._trainer import TrainerSupport
@@ -189,7 +190,7 @@ class Job:
         self,
         model: torch.nn.Module,
         sparse: RuleSource = _SPARSE_DEFAULT,
-        dense: RuleSource | None = _DENSE_DEFAULT,
+        dense: DenseSource = _DENSE_DEFAULT,
         *,
         groups: Iterable[Mapping[str, object]] = (),
         buffers: Mapping[str, Literal["last", "sum", "max"]] | None = None,
@@ -205,9 +206,11 @@ class Job:
             model: A module that may contain modules of `downpour.nn`.
             sparse: The rule for embedding tables. Default: `Adagrad(lr=0.05)`. A class of
                 `torch.optim` works too, with its options given by `functools.partial`.
-            dense: The rule for all other parameters. Default: `Adam(lr=1e-3)`. With `None`, they
-                stay in this process for your own optimizer and `DistributedDataParallel`, and are
-                not in the job's checkpoints or exports.
+            dense: The servers' rule for all other parameters. Default: `Adam(lr=1e-3)`. With an
+                instance of `torch.optim.Optimizer`, a list of them, or a class that the servers
+                lack, the workers own these parameters. The result then steps those optimizers, and
+                the program may write the parameters
+                (docs/reference/python.md#who-owns-the-dense-weights).
             groups: Parameter groups, as in `torch.optim`. `params` holds parameters or table names.
                 Other keys override options of the rule, or replace it if the key is `rule`. A group
                 with tables and dense weights needs an `lr` if their rules differ in it.
@@ -220,16 +223,21 @@ class Job:
 
         Raises:
             UsageError: The job has a variable of the same name with another shape, initializer
-                or merge rule.
+                or merge rule. Or an optimizer in `dense` needs a closure, or has a parameter that
+                is not the model's.
+
+        Examples:
+            >>> job, model = cluster.job("owned"), Net()
+            >>> optimizer = job.optimizer(model, dense=torch.optim.RAdam(model.parameters()))
         """
         skip = _check.choice("on_nonfinite", on_nonfinite, ("raise", "skip")) == "skip"
         buffers = {} if buffers is None else buffers
         _check.instance("buffers", buffers, Mapping, "a dictionary")  # type: ignore[type-abstract]
         for name, rule in buffers.items():
             _check.choice(f"buffers[{name!r}]", rule, ("last", "sum", "max"))
-        attached = self._worker.new_model(
-            model, trains=True, shares_dense=dense is not None, merge_rules=buffers
-        )
+        _check.instance("model", model, torch.nn.Module, "a torch.nn.Module")
+        ownership = ownership_of(model) if is_for_workers(dense) else Ownership.SERVERS
+        attached = self._worker.new_model(model, True, ownership, buffers)
         self._worker.end_training()
         is_loaded = attached.apply_loaded_state()
         is_new = self.model is not model and not any(
@@ -244,6 +252,7 @@ class Job:
             )
         optimizer = Optimizer(attached, sparse, dense, groups, skip)
         attached.optimizer = optimizer
+        attached.dense_source = dense
         return optimizer
 
     def fit(
@@ -255,6 +264,7 @@ class Job:
         validation: Validation | Data | None = None,
         loss: Callable[[Batch], torch.Tensor] | None = None,
         outputs: Outputs = None,
+        dense: DenseSource | None = None,
         **options: object,
     ) -> _fit.History:
         """Trains a model with the plain loop over `loader` (docs/guides/models.md).
@@ -277,6 +287,8 @@ class Job:
                 method `training_loss`, or else the loss that the schema's labels define
                 (docs/reference/schema.md#label).
             outputs: For the schema's loss, what the model's results are, as for `evaluate`.
+            dense: The rule or optimizer for the dense weights, as for `optimizer`, which must not
+                have been called for this model with another one.
             **options: Arguments of `loader`, such as `epochs` and `batch_size`. `device` defaults
                 to the model's.
 
@@ -287,7 +299,7 @@ class Job:
             as in `Loader`. All of them count epochs from 1.
 
         Raises:
-            UsageError: The model's results do not fit the labels, or it has `dense=None`.
+            UsageError: The model's results do not fit the labels.
             DataError: As for `loader`, or if a label is neither binary nor a declared regression.
 
         Examples:
@@ -306,10 +318,11 @@ class Job:
             validation,
             loss,
             outputs,
+            dense,
             options,
         )
 
-    def attach(self, model: torch.nn.Module, *, dense: bool = True) -> None:
+    def attach(self, model: torch.nn.Module) -> None:
         """Attaches a model to a trained job for predictions, and loads its dense weights.
 
         Rows are read at each lookup. If the job is still training, call `refresh` to update the
@@ -317,12 +330,11 @@ class Job:
 
         Args:
             model: A module with the same tables and parameter names as the trained one.
-            dense: Pass `False` if the job was trained with `dense=None`.
 
         Raises:
             UsageError: The job lacks one of the model's tables or parameters.
         """
-        attached = self._worker.new_model(model, trains=False, shares_dense=dense)
+        attached = self._worker.new_model(model, trains=False, ownership=Ownership.SERVERS)
         attached.apply_loaded_state()
         for name, rows in attached.tables.items():
             if (dim := self.table(name).dim) != rows.table.dim:

@@ -28,6 +28,7 @@ from downpour.optim import (
 
 Member = TableRows | Variable
 RuleSource = Rule | type[torch.optim.Optimizer] | partial[torch.optim.Optimizer]
+DenseSource = RuleSource | torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 
 _RULES: dict[type, Callable[..., Rule]] = {
     getattr(torch.optim, rule.__name__): rule
@@ -43,6 +44,14 @@ _OPTIONS = {
     *("differentiable", "eps", "initial_accumulator_value", "l1", "l2", "lr_decay", "maximize"),
     *("momentum", "nesterov", "rule", "weight_decay"),
 }
+
+
+def is_for_workers(dense: object) -> bool:
+    """Returns whether the `dense` argument names optimizers, and not a rule of the servers."""
+    kind = dense.func if isinstance(dense, partial) else dense
+    if isinstance(kind, type):
+        return issubclass(kind, torch.optim.Optimizer) and kind not in _RULES
+    return isinstance(dense, torch.optim.Optimizer | list | tuple)
 
 
 def checked_rule(argument: str, rule: object) -> Rule:
@@ -249,7 +258,7 @@ def make_groups(
     known: dict[object, Member] = {}
     known.update(model.tables.items())
     known.update(model.table_of.items())
-    known.update((id(variable.tensor), variable) for variable in model.mirror.parameters)
+    known.update((id(variable.tensor), variable) for variable in model.mirror.served_weights)
     unused: dict[Member, None] = dict.fromkeys(known.values())
     groups = []
     for group in _check.instance("groups", given, Iterable, "a list of dictionaries"):  # type: ignore[type-abstract]
@@ -260,6 +269,11 @@ def make_groups(
         members: dict[Member, None] = {}
         for param in params if _is_several(params) else [params]:
             member = known.get(param if isinstance(param, str) else id(param))
+            if member is None and id(param) in model.dense_paths():
+                raise UsageError(
+                    f"groups: {model.dense_paths()[id(param)]} is trained by the optimizer in "
+                    "`dense`; give that optimizer the group instead"
+                )
             if member is None:
                 what = repr(param) if isinstance(param, str) else f"a {type(param).__name__}"
                 raise UsageError(

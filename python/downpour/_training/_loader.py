@@ -380,7 +380,7 @@ class Loader:
                 raise ValueError(
                     "job.loader gives workers different numbers of batches, which deadlocks "
                     "DistributedDataParallel; use a DataLoader with a DistributedSampler, or "
-                    "keep the dense weights on the servers instead of passing dense=None"
+                    "pass the model without its wrapper"
                 )
         loop = model.step.start_loop(self._open, self.train)
         if self.train:
@@ -499,6 +499,8 @@ class Loader:
         assert self._evaluate is not None
         role = "assistant" if due.is_assistant else "validator"
         model.step.refresh()
+        # The validation may save the best model.
+        model.step.store_owned_state()
         self._worker.validation_data = self._validation_data
         try:
             metrics = self._evaluate(None if due.id is None else {role: due.id})

@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal, Protocol
 
 import numpy as np
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from downpour._base import _torch_private
 from downpour._base._device import Download, Floats, Upload, download, floats
 from downpour._training import _exact
+from downpour._training._writes import WriteDetector
 from downpour.errors import UsageError
 
 #: The name and the options of an update rule.
@@ -23,6 +24,8 @@ MergeRule = Literal["last", "sum", "max"]
 
 #: Stands for an element without a change in the push for a `MergedBuffer`.
 _UNCHANGED = np.float32(-0.0)
+#: Set in a pushed float of an `OwnedWeight` that is a value, and not an increase.
+_ASSIGNMENT_BIT = np.uint32(1)
 #: Comparing a larger buffer with its stored values would slow down every step.
 _COMPARED_ELEMENTS_MAX = 1 << 16
 
@@ -87,15 +90,18 @@ class Variable:
 
     def _expected(self) -> Floats | None:
         """Returns the values that the tensor had after the last write."""
-        written = self.written
-        return None if written is None else floats(torch.from_numpy(written).to(self.tensor.dtype))
+        dtype = self.tensor.dtype
+        if self.written is None or dtype == torch.float32:
+            return self.written
+        return floats(torch.from_numpy(self.written).to(dtype))
 
-    def is_changed(self, current: Floats | None) -> bool:
-        if _torch_private.version(self.tensor) != self.version:
-            return True
-        if current is None or (expected := self._expected()) is None:
-            return False
-        return not np.array_equal(expected, current)
+    def is_changed(self, current: Floats) -> bool:
+        expected = self._expected()
+        return expected is not None and not np.array_equal(expected, current)
+
+    def is_written(self) -> bool:
+        """Returns whether the tensor was written since `mark_as_shared`, other than by `data`."""
+        return _torch_private.version(self.tensor) != self.version
 
     def mark_as_shared(self) -> None:
         """Notes that the job has all changes of the tensor so far."""
@@ -106,10 +112,7 @@ class Variable:
 
     def is_touched(self) -> bool:
         """Returns whether a buffer was replaced or written, other than through `data`."""
-        return (
-            self._versioned is not self.tensor
-            or _torch_private.version(self.tensor) != self.version
-        )
+        return self._versioned is not self.tensor or self.is_written()
 
     def is_assigned(self) -> Tensor:
         """Returns whether a buffer has been set since `mark_as_shared`, without waiting for it."""
@@ -140,6 +143,100 @@ class Variable:
             # An earlier step overflowed and was not pushed. The next write repairs the buffer.
             return None
         return (before + (after.astype(np.float64) - before) / self.momentum).astype(np.float32)
+
+
+class OwnedWeight(Variable):
+    """A dense parameter that the workers update (docs/internals/protocol.md 2.21).
+
+    A step's change travels as an increase. An element that the program has assigned travels as a
+    value, and stays on top of the values that arrive until then. `written` includes the changes
+    that have been taken, in the arithmetic of the servers.
+    """
+
+    DEFINITION: Definition = ("weight", {}, {})
+
+    def __init__(self, variable: Variable) -> None:
+        super().__init__(variable.path, variable.module, variable.attribute)
+        #: Whether the last values that arrived had no change of another worker.
+        self.is_alone = True
+        #: The tensor without the assignments that the job has yet to get.
+        self._unassigned = self.tensor.detach().clone()
+
+    def _compared(self) -> tuple[Tensor, Tensor]:
+        tensor = self.tensor.detach()
+        if tensor.shape != self._unassigned.shape:
+            raise UsageError(
+                f"parameter {self.path} has changed its shape, but the job's copy cannot; keep the "
+                "shape, or warm-start a new job"
+            )
+        return tensor, self._unassigned.to(tensor)
+
+    def assigned_elements(self) -> Tensor:
+        return _differs(*self._compared())
+
+    def is_assigned(self) -> Tensor:
+        tensor, unassigned = self._compared()
+        if tensor.is_cpu and torch.equal(tensor, unassigned):
+            return torch.tensor(False, device="cpu")
+        return _differs(tensor, unassigned).any()
+
+    def write(self, values: Floats, upload: Upload) -> None:
+        is_known = self.written is not None and np.array_equal(self.written, values)
+        self.is_alone = is_known or self.written is None
+        # A lone worker keeps the digits that its pushes have rounded, and so equals PyTorch.
+        if not is_known:
+            self.written = values
+            tensor = self.tensor
+            upload.add(torch.from_numpy(values).view(tensor.shape), tensor.device, self._receive)
+
+    def _receive(self, values: Tensor) -> None:
+        tensor, unassigned = self._compared()
+        self._unassigned = values.to(tensor.dtype)
+        if tensor.is_cpu and torch.equal(tensor, unassigned):
+            tensor.copy_(self._unassigned)
+        else:
+            tensor.copy_(tensor.where(_differs(tensor, unassigned), self._unassigned))
+
+    def forget_changes(self) -> None:
+        """Makes the next write replace all elements."""
+        self._unassigned = self.tensor.detach().clone()
+        self.written = None
+
+    @staticmethod
+    def take_changes(
+        weights: Iterable["OwnedWeight"], assigned: Mapping["OwnedWeight", Tensor]
+    ) -> dict["OwnedWeight", Floats]:
+        """Returns what to push for the weights that differ from the job's.
+
+        `assigned` has the results of `assigned_elements` from before the optimizer's step.
+        """
+        transfer = Download()
+        values = transfer.add({weight: weight.tensor for weight in weights})
+        masks = transfer.add(assigned)
+        transfer.receive()
+        changes = {weight: weight._take(own, masks.get(weight)) for weight, own in values.items()}
+        return {weight: change for weight, change in changes.items() if change is not None}
+
+    def _take(self, values: Floats, is_assigned: Floats | None) -> Floats | None:
+        before = self._expected()
+        if before is None or self.written is None:
+            return None
+        self._unassigned = self.tensor.detach().clone()
+        if is_assigned is None and np.array_equal(before, values):
+            return None
+        # The engine rejects a change that is not finite.
+        with np.errstate(invalid="ignore", over="ignore"):
+            change = _unmarked(values - before)
+            self.written = self.written + change
+        if is_assigned is not None:
+            elements = np.flatnonzero(is_assigned)
+            self.written[elements] = change[elements] = _unmarked(values[elements])
+            change.view(np.uint32)[elements] |= _ASSIGNMENT_BIT
+        return change
+
+
+def _unmarked(values: Floats) -> Floats:
+    return (values.view(np.uint32) & ~_ASSIGNMENT_BIT).view(np.float32)
 
 
 class MergedBuffer(Variable):
@@ -324,13 +421,15 @@ class Reading:
     """What the end of a step needs of the dense tensors, on the host."""
 
     gradients: dict[Variable, Floats]
-    #: The values of the averaged buffers, and at times those of the parameters.
+    #: The values of the averaged buffers.
     values: dict[Variable, Floats]
     #: What the program gave the statistics on a device before the step, or else NaN.
     assignments: dict[Variable, Floats]
     #: The results of `MergedBuffer.change`, and those of `is_reset` for the maxima.
     changes: dict[MergedBuffer, Floats]
     is_lowered: dict[MergedBuffer, Floats]
+    #: For each accelerator, whether the program has changed one of the servers' weights.
+    has_writes: dict[torch.device, Floats] = field(default_factory=dict)
 
 
 class Mirror:
@@ -341,6 +440,8 @@ class Mirror:
             the next write.
 
     Attributes:
+        served_weights: The parameters that the servers update.
+        owned_weights: The parameters that the workers update.
         buffers: The statistics of normalizations, which are averaged.
         merged_buffers: The other buffers that travel with the steps.
         variables: Those two and the parameters, in the order of the arrays for `write`.
@@ -348,7 +449,8 @@ class Mirror:
 
     def __init__(self, store: Store | None) -> None:
         self._store = store
-        self.parameters: list[Variable] = []
+        self.served_weights: list[Variable] = []
+        self.owned_weights: list[OwnedWeight] = []
         self.buffers: list[Variable] = []
         self.merged_buffers: list[MergedBuffer] = []
         self.exact_buffers: list[ExactBuffer] = []
@@ -363,6 +465,12 @@ class Mirror:
         self._has_run_outside_step = False
         #: The statistics that such passes have changed. They keep their values until a round.
         self._held_statistics: set[Variable] = set()
+        #: Watches the `served_weights` while any of them is on an accelerator.
+        self._detector: WriteDetector | None = None
+
+    @property
+    def parameters(self) -> list[Variable]:
+        return [*self.served_weights, *self.owned_weights]
 
     def add_tensors(
         self,
@@ -370,6 +478,7 @@ class Mirror:
         excluded: Iterable[int],
         stored: set[str],
         rules: Mapping[str, MergeRule],
+        owns_weights: bool = False,
     ) -> None:
         """Mirrors the tensors of a module, except those whose `id` is `excluded`.
 
@@ -380,8 +489,8 @@ class Mirror:
         for prefix, module in root.named_modules():
             if isinstance(module, nn.parallel.DistributedDataParallel):
                 raise ValueError(
-                    "dense must be None for a DistributedDataParallel model, which synchronizes "
-                    "its dense weights itself"
+                    "a DistributedDataParallel model synchronizes its dense weights itself; pass "
+                    "an optimizer for them, as in dense=torch.optim.Adam(model.parameters())"
                 )
             tensors = [
                 *module.named_parameters(prefix, False),
@@ -397,7 +506,10 @@ class Mirror:
                 if isinstance(tensor, nn.Parameter):
                     if not tensor.is_floating_point():
                         raise TypeError(f"model: {path} must be a float, got {tensor.dtype}")
-                    self.parameters.append(variable)
+                    if owns_weights:
+                        self.owned_weights.append(OwnedWeight(variable))
+                    else:
+                        self.served_weights.append(variable)
                 elif not _torch_private.is_persistent(module, variable.attribute):
                     continue
                 elif tensor.layout != torch.strided or tensor.is_complex():
@@ -449,6 +561,8 @@ class Mirror:
             rule = None
             if rule_of is not None and isinstance(variable, MergedBuffer):
                 rule = variable.definition()
+            elif rule_of is not None and isinstance(variable, OwnedWeight):
+                rule = variable.DEFINITION
             elif rule_of is not None:
                 momentum = variable.momentum
                 rule = ("Average", {"momentum": momentum}, {}) if momentum else rule_of(variable)
@@ -485,19 +599,23 @@ class Mirror:
         # Views of one tensor share a counter, so it is read after all writes.
         for variable in self.variables:
             variable.mark_as_shared()
+        self._watch_served_weights()
 
     def overwrite(self, values: Sequence[Floats]) -> None:
         """Like `write`, but also forgets what the program has assigned."""
         self._deferred.clear()
+        self._detector = None
         self.forget_changes()
         self.write(values, Upload())
 
     def forget_changes(self) -> None:
-        """Makes the next write undo the changes of buffers that the job has yet to get."""
+        """Makes the next write undo the changes that the job has yet to get."""
         self._assignments.clear()
         self._forget_statistics()
         for buffer in self.merged_buffers:
             buffer.forget_changes()
+        for weight in self.owned_weights:
+            weight.forget_changes()
 
     def _forget_statistics(self) -> None:
         self._has_unpushed_statistics = False
@@ -526,41 +644,74 @@ class Mirror:
             buffer.load(torch.from_numpy(array))
 
     def reload_parameters(self, read: Callable[[list[str]], Sequence[Floats]]) -> None:
-        """Loads the parameters through `data`, so that a pending backward pass still runs."""
-        self.check_unchanged({variable: floats(variable.tensor) for variable in self.parameters})
-        values = read([variable.name for variable in self.parameters])
-        for variable, array in zip(self.parameters, values, strict=True):
+        """Loads the `served_weights` through `data`, so that a pending backward pass still runs."""
+        if not self.served_weights:
+            return
+        self.check_unchanged()
+        values = read([variable.name for variable in self.served_weights])
+        for variable, array in zip(self.served_weights, values, strict=True):
             variable.tensor.data.copy_(torch.from_numpy(array).view(variable.tensor.shape))
             variable.written = array
+        self._watch_served_weights()
 
-    def check_unchanged(self, values: Mapping[Variable, Floats]) -> None:
-        """Fails if a parameter was changed locally, because the next load would undo that.
+    def _watch_served_weights(self) -> None:
+        tensors = [variable.tensor for variable in self.served_weights]
+        if all(tensor.is_cpu for tensor in tensors):
+            self._detector = None
+        elif self._detector is not None and self._detector.fits(tensors):
+            self._detector.expect(tensors)
+        else:
+            self._detector = WriteDetector(tensors)
 
-        Only the `values` reveal a change through `.data`, but comparing them takes time.
-        """
-        changed = [one for one in self.parameters if one.is_changed(values.get(one))]
+    def check_before_write(self) -> None:
+        """Like `check_unchanged`, but leaves a change on an accelerator to a later check."""
+        tensors = [variable.tensor for variable in self.served_weights]
+        if self._detector is not None and self._detector.fits(tensors):
+            self._detector.compare(tensors)
+        else:
+            self.check_unchanged()
+
+    def check_before_push(self, reading: Reading) -> None:
+        """Like `check_unchanged`, but compares the values only if there is a sign of a change."""
+        is_written = any(variable.is_written() for variable in self.served_weights)
+        if is_written or any(reading.has_writes.values()):
+            self.check_unchanged()
+
+    def check_unchanged(self) -> None:
+        """Fails if the program has changed one of the `served_weights`. A write would undo that."""
+        weights = self.served_weights
+        values = download({variable: variable.tensor for variable in weights})
+        changed = [variable for variable in weights if variable.is_changed(values[variable])]
+        if self._detector is not None:
+            changed += [weights[index] for index in self._detector.changed()]
+        if not changed:
+            return
+        self._detector = None
         for variable in changed:
-            variable.version = _torch_private.version(variable.tensor)
             variable.written = None
-        if changed:
-            raise UsageError(
-                f"parameter {changed[0].path} was changed in place, but its value lives on the "
-                "servers, so the change would be lost. Load or initialize weights before "
-                "job.optimizer() on a new job, or pass dense=None to use your own optimizer"
-            )
+        raise UsageError(
+            f"parameter {changed[0].path} was changed in place, but the servers own its value, so "
+            "the change would be lost. To keep such changes, let the workers own the dense "
+            "weights, as in job.optimizer(model, dense=torch.optim.Adam(model.parameters())). To "
+            "load or initialize weights, do that before job.optimizer() on a new job"
+        )
 
-    def read(self, transfer: Download, with_parameters: bool) -> Reading:
+    def read(self, transfer: Download) -> Reading:
         """Returns a reading that is complete once `transfer` has been received."""
         gradients = {
             variable: gradient
-            for variable in self.parameters
+            for variable in self.served_weights
             if (gradient := variable.tensor.grad) is not None
         }
-        compared = self.buffers + self.parameters if with_parameters else self.buffers
-        return replace(self._read_values(transfer, compared), gradients=transfer.add(gradients))
+        findings = {} if self._detector is None else self._detector.findings()
+        return replace(
+            self._read_buffers(transfer),
+            gradients=transfer.add(gradients),
+            has_writes=transfer.add(findings),
+        )
 
-    def _read_values(self, transfer: Download, compared: Sequence[Variable]) -> Reading:
-        values = {variable: variable.tensor for variable in compared}
+    def _read_buffers(self, transfer: Download) -> Reading:
+        values = {variable: variable.tensor for variable in self.buffers}
         changed = [buffer for buffer in self.merged_buffers if buffer.may_have_changes()]
         return Reading(
             {},
@@ -599,7 +750,7 @@ class Mirror:
     def buffer_updates(self) -> list[tuple[int, Floats]]:
         """Like `updates`, for a step whose gradients are dropped."""
         transfer = Download()
-        reading = self._read_values(transfer, self.buffers)
+        reading = self._read_buffers(transfer)
         transfer.receive()
         updates = self.updates(reading)
         # The program may compute its batch again, without loading the result of the round.
@@ -686,6 +837,23 @@ class Mirror:
         for buffer, change in self._changes().items():
             _take_changes(buffer, change)
             self._store.merge_dense(buffer.name, change)
+
+    def store_weights(self) -> None:
+        """Gives the job what the program has assigned to the `owned_weights`, without a step."""
+        if self._store is None or not self.owned_weights:
+            return
+        is_assigned = download({weight: weight.is_assigned() for weight in self.owned_weights})
+        assigned = {
+            weight: weight.assigned_elements()
+            for weight in self.owned_weights
+            if is_assigned[weight]
+        }
+        for weight, change in OwnedWeight.take_changes(assigned, assigned).items():
+            self._store.merge_dense(weight.name, change)
+        # This brings the digits that earlier changes have rounded, which matter only to one worker.
+        exact = [weight for weight in self.owned_weights if weight.is_alone]
+        for weight, change in OwnedWeight.take_changes(exact, {}).items():
+            self._store.merge_dense(weight.name, change)
 
     def store_deferred_assignments(self) -> dict[Variable, Floats]:
         """Stores what `before_forward` has left on a device, and returns it."""

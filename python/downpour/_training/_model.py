@@ -20,6 +20,7 @@ from downpour._training import _network
 from downpour._training._guard import checking_optimizers
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Definition, MergeRule, Mirror, Variable
+from downpour._training._owner import Ownership
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
 from downpour._training._step import Step
@@ -67,7 +68,7 @@ class AttachedModel:
 
     Attributes:
         trains: Whether an optimizer pushes the model's gradients.
-        shares_dense: Whether the dense weights and buffers live on the servers.
+        ownership: Who updates the dense weights.
         mirror: The dense tensors that live on the servers.
         items: The job's item set, if the model has an `ItemSet`.
         step: The state of training.
@@ -80,7 +81,7 @@ class AttachedModel:
         on_attach: Callable[["AttachedModel"], None],
         module: nn.Module,
         trains: bool,
-        shares_dense: bool,
+        ownership: Ownership,
         merge_rules: Mapping[str, MergeRule],
     ) -> None:
         _check.instance("model", module, nn.Module, "a torch.nn.Module")
@@ -89,8 +90,10 @@ class AttachedModel:
         self._on_attach = on_attach
         self.module = module
         self.trains = trains
-        self.shares_dense = shares_dense
+        self.ownership = ownership
         self.optimizer: torch.optim.Optimizer | None = None
+        #: The `dense` argument that `optimizer` was made with.
+        self.dense_source: object = None
         #: A batch of the last training loader.
         self.batch: Batch | None = None
         #: The `device` of the last training loader.
@@ -119,14 +122,28 @@ class AttachedModel:
         self._item_sets = [child for child in module.modules() if isinstance(child, ItemSet)]
         self.items = self._share_items()
         self.mirror = Mirror(self.session if trains else None)
-        if shares_dense:
+        if self.shares_dense:
             stored = set(self.session.native.variables())
-            self.mirror.add_tensors(module, self.table_of, stored, merge_rules)
+            owns_weights = ownership is Ownership.WORKERS
+            self.mirror.add_tensors(module, self.table_of, stored, merge_rules, owns_weights)
         elif merge_rules:
-            raise UsageError("buffers: with dense=None, the buffers stay in this process; omit one")
+            raise UsageError("buffers: DistributedDataParallel merges the buffers itself; omit this")
         self.step = Step(self.session, self.mirror, self.embeddings, self.tables, self.items)
         if not self.tables and not self.mirror.parameters:
             raise ValueError("model has no downpour.nn module and no dense weights to share")
+
+    @property
+    def shares_dense(self) -> bool:
+        """Whether the steps keep the dense weights and buffers equal to those on the servers."""
+        return self.ownership is not Ownership.GROUP
+
+    def dense_paths(self) -> dict[int, str]:
+        """Returns the name of each dense parameter, by its `id`."""
+        return {
+            id(parameter): _torch_private.uncompiled_path(path)
+            for path, parameter in self.module.named_parameters()
+            if id(parameter) not in self.table_of
+        }
 
     @property
     def native(self) -> _native.Job:
@@ -316,18 +333,21 @@ class AttachedModel:
         kinds = {type(candidate) for candidate in (optimizer, *vars(optimizer).values())}
         if type(self.optimizer) in kinds or not self.step.is_live:
             return
-        shared = {*self.table_of, *(id(variable.tensor) for variable in self.mirror.parameters)}
+        owner = self.step.owner
+        if owner is not None and owner.optimizers.is_stepping:
+            return
+        shared = {*self.table_of, *self.dense_paths()}
         params = (param for group in optimizer.param_groups for param in group["params"])
         if any(id(param) in shared and param.grad is not None for param in params):
             raise UsageError(
-                f"{type(optimizer).__name__} cannot update the model of job {self.name!r}, whose "
-                "weights live on the servers; step the result of job.optimizer(), or pass it to "
-                "your trainer"
+                f"{type(optimizer).__name__} cannot update the model of job {self.name!r} by "
+                "itself; step only the result of job.optimizer(), or pass that to your trainer. To "
+                "train the dense weights with this optimizer, give it to job.optimizer() as `dense`"
             )
 
     def _add_hooks(self) -> None:
         hooks = self._hooks = ExitStack()
-        if self.trains and self.shares_dense:
+        if self.trains:
             hooks.enter_context(checking_optimizers(self._reject_other_optimizer))
         for rows in self.tables.values():
             if rows.parameter.requires_grad:
@@ -453,13 +473,13 @@ class AttachedModel:
             stamps = [Stamp.from_tensor(key, state[key]) for key in keys]
             self._state_dicts.load(self, stamps, dense)
             self.is_loading = True
-        elif dense:
+        elif dense and self.ownership is Ownership.SERVERS:
             self.step.refresh()
             if not all(own[path].equal(tensor.to(own[path])) for path, tensor in dense.items()):
                 raise UsageError(
                     "load_state_dict cannot change the dense weights of an attached model alone; "
-                    "load them before job.optimizer() on a new job, or use job.save() and "
-                    "job.restore()"
+                    "load them before job.optimizer() on a new job, use job.save() and "
+                    "job.restore(), or pass an optimizer of torch.optim as `dense`"
                 )
             self.is_loading = True
 

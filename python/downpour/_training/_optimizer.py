@@ -13,10 +13,19 @@ from torch.optim.lr_scheduler import LRScheduler
 from downpour._base import _check, _torch_private
 from downpour._base._environment import group_size
 from downpour._base._malloc import keep_freed_memory
-from downpour._training import _network
-from downpour._training._groups import Member, RuleSource, checked_rule, defaults_of, make_groups
+from downpour._training import _dense_optimizers, _network
+from downpour._training._dense_optimizers import DenseOptimizers
+from downpour._training._groups import (
+    DenseSource,
+    Member,
+    RuleSource,
+    checked_rule,
+    defaults_of,
+    make_groups,
+)
 from downpour._training._mirror import Definition
 from downpour._training._model import AttachedModel
+from downpour._training._owner import AsynchronousOwner, DenseOwner, Ownership
 from downpour._training._scheduler import Scheduling
 from downpour.errors import UsageError
 
@@ -24,6 +33,8 @@ _log = logging.getLogger("downpour")
 
 #: The number of changes of other options than `lr` after which a warning names their cost.
 _FREQUENT_CHANGES = 10
+#: The entry of a state dict that has those of the optimizers in `dense`.
+_DENSE_KEY = "dense_optimizers"
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -36,8 +47,10 @@ class Optimizer(torch.optim.Optimizer):
 
     Between `backward()` and `step()`, a table's parameter has one row for each distinct ID of the
     step, with shape `[ids, dim]`. Combining its `grad` with one for other IDs raises `UsageError`.
-    The optimizer's state is on the servers and in the job's checkpoints, so `state_dict()` has only
-    the groups.
+    The state of the servers' rules is in the job's checkpoints, and not in `state_dict()`.
+
+    If the workers own the dense weights, `step()` also steps their optimizers. The groups of those
+    follow the groups of the tables, and any change of them applies to this worker at no cost.
 
     Examples:
         >>> job = cluster.job("descent")
@@ -56,25 +69,40 @@ class Optimizer(torch.optim.Optimizer):
         self,
         model: AttachedModel,
         sparse: RuleSource,
-        dense: RuleSource | None,
+        dense: DenseSource,
         groups: Iterable[Mapping[str, object]],
         skip_nonfinite: bool,
     ) -> None:
         self._model = model
         sparse = checked_rule("sparse", sparse)
-        dense = sparse if dense is None else checked_rule("dense", dense)
-        self._groups = make_groups(model, sparse, dense, groups)
+        is_served = model.ownership is Ownership.SERVERS
+        rule = checked_rule("dense", dense) if is_served else sparse
+        self._groups = make_groups(model, sparse, rule, groups)
+        model.step.owner = None if is_served else _new_owner(model, dense)
+        self._dense = model.step.owner.optimizers if model.step.owner else None
         self._is_built = False
-        super().__init__([group.entry for group in self._groups], {})
+        super().__init__([group.entry for group in self._groups] or [{"params": []}], {})
         self._is_built = True
         # The constructor would have copied these into the groups that lack them.
-        self.defaults = defaults_of(self._groups, sparse, dense)
+        self.defaults = defaults_of(self._groups, sparse, rule) if self._groups else {}
+        if self._dense is not None:
+            self._adopt(self._dense)
         self._changes = 0
         model.step.before_training = self._send_rules
         self._scheduling = Scheduling(self, model.session)
         keep_freed_memory()
         model.attach_again = partial(self._attach, skip_nonfinite)
         self._attach(skip_nonfinite)
+
+    def _adopt(self, dense: DenseOptimizers) -> None:
+        """Shares the groups of the dense optimizers, so that schedulers and scalers reach them."""
+        self.param_groups[len(self._groups) :] = dense.param_groups
+        keep = partial(_dense_optimizers.keep_groups, groups=dense.param_groups)
+        self.register_load_state_dict_post_hook(keep)
+        # A scheduler sets an option in all groups if it finds that here.
+        defaults = [self.defaults] if self._groups else []
+        first, *others = defaults + [optimizer.defaults for optimizer in dense.optimizers]
+        self.defaults = {key: first[key] for key in first if all(key in own for own in others)}
 
     def _attach(self, skip_nonfinite: bool) -> None:
         model = self._model
@@ -91,8 +119,11 @@ class Optimizer(torch.optim.Optimizer):
     def _send_rules(self) -> None:
         """Sends the changes that a scheduler or the program has made to options other than `lr`."""
         groups = list(zip(self._groups, self.param_groups, strict=False))
-        if len(self._groups) != len(self.param_groups) or not all(
-            group.has_params(entry["params"]) for group, entry in groups
+        others = self.param_groups[len(self._groups) :]
+        if not (
+            len(groups) == len(self._groups)
+            and all(group.has_params(entry["params"]) for group, entry in groups)
+            and (not others if self._dense is None else self._dense.has_groups(others))
         ):
             raise UsageError(
                 "the groups in param_groups and their 'params' cannot be added, removed or "
@@ -118,7 +149,7 @@ class Optimizer(torch.optim.Optimizer):
                 )
 
     def _send_rates(self, force: bool = False) -> None:
-        for group, entry in zip(self._groups, self.param_groups, strict=True):
+        for group, entry in zip(self._groups, self.param_groups, strict=False):
             group.send_rate(_check.number("lr", entry["lr"], 0), self._model, force)
 
     def _require_known_samples(self) -> None:
@@ -176,17 +207,34 @@ class Optimizer(torch.optim.Optimizer):
             raise UsageError("param_group cannot be added later; pass `groups` to job.optimizer()")
         super().add_param_group(param_group)
 
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the groups, and the state dicts of the optimizers that were passed as `dense`."""
+        state_dict = super().state_dict()
+        if self._dense is not None:
+            state_dict[_DENSE_KEY] = self._dense.state_dicts()
+        return state_dict
+
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Loads the groups of `state_dict()`.
+        """Loads a result of `state_dict()`.
 
         Raises:
-            UsageError: The state dict has the state of parameters, as those of `torch.optim` do.
+            UsageError: The state dict is that of a `torch.optim` optimizer, or has other optimizers
+                for the dense weights.
         """
         if state_dict.get("state"):
             raise UsageError(
                 "state_dict has the state of another optimizer, which cannot be moved to the "
                 "servers; to load only its groups, set state_dict['state'] = {}"
             )
+        optimizers = [] if self._dense is None else self._dense.optimizers
+        saved = state_dict.get(_DENSE_KEY, [])
+        if len(saved) != len(optimizers):
+            raise UsageError(
+                f"state_dict has the state of {len(saved)} optimizers for dense weights, but this "
+                f"one has {len(optimizers)}; pass the same `dense` to job.optimizer() as before"
+            )
+        for optimizer, own in zip(optimizers, saved, strict=True):
+            optimizer.load_state_dict(own)
         super().load_state_dict(state_dict)
 
     @torch.compiler.disable
@@ -200,10 +248,10 @@ class Optimizer(torch.optim.Optimizer):
     def clip_grad_norm_(self, max_norm: float, *, others: Iterable[Tensor] = ()) -> Tensor:
         """Scales all gradients of the model in place, so that their L2 norm is at most `max_norm`.
 
-        This is `torch.nn.utils.clip_grad_norm_` for rows and dense weights together, including
-        those that `dense=None` leaves to another optimizer. In "sync" mode, it waits for the other
-        workers and uses the norm of their averaged gradient, as `DistributedDataParallel` would.
-        Each worker must then call it. With a `GradScaler`, call `unscale_` first.
+        This is `torch.nn.utils.clip_grad_norm_` for rows and dense weights together, whoever owns
+        those. In "sync" mode, it waits for the other workers and uses the norm of their averaged
+        gradient, as `DistributedDataParallel` would. Each worker must then call it. With a
+        `GradScaler`, call `unscale_` first.
 
         Args:
             max_norm: The largest norm that is left unchanged.
@@ -230,11 +278,16 @@ class Optimizer(torch.optim.Optimizer):
         if max_norm != math.inf:
             max_norm = _check.number("max_norm", max_norm, 0)
         model = self._model
-        shared_ids = set(map(id, self.parameters()))
+        served = (group["params"] for group in self.param_groups[: len(self._groups)])
+        shared_ids = {id(param) for params in served for param in params}
         parameters = {id(param): param for param in (*model.module.parameters(), *others)}
         unshared = [param for key, param in parameters.items() if key not in shared_ids]
         own = [param.grad for param in unshared if param.grad is not None]
-        if own and group_size() > 1 and model.native.consistency() != "sync":
+        owned_ids = {id(weight.tensor) for weight in model.mirror.owned_weights}
+        has_replicas = any(
+            param.grad is not None and id(param) not in owned_ids for param in unshared
+        )
+        if has_replicas and group_size() > 1 and model.native.consistency() != "sync":
             raise UsageError(
                 "clip_grad_norm_ would scale each process's dense weights by another factor, "
                 'because their rows differ; pass consistency="sync" to cluster.job()'
@@ -321,3 +374,14 @@ class Optimizer(torch.optim.Optimizer):
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a downpour.Optimizer cannot be pickled or copied; save its state_dict()")
+
+
+def _new_owner(model: AttachedModel, dense: DenseSource) -> DenseOwner:
+    paths = model.dense_paths()
+    given = _dense_optimizers.build(dense, model.module, model.table_of)
+    if any(isinstance(optimizer, Optimizer) for optimizer in given):
+        raise TypeError("dense is a result of job.optimizer(); pass an optimizer of torch.optim")
+    optimizers = DenseOptimizers(given, paths, model.table_of)
+    if model.ownership is Ownership.GROUP:
+        return DenseOwner(model.session, optimizers, paths)
+    return AsynchronousOwner(model.session, optimizers, paths, model.mirror)

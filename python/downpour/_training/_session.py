@@ -202,6 +202,10 @@ class Session:
         self.native.merge_dense(name, change)
         self.saves.note_assignment()
 
+    def store_optimizer_state(self, content: bytes) -> None:
+        self.native.store_optimizer_state(content)
+        self.saves.note_assignment()
+
     def announce_initial_rows(self, tables: Sequence[str]) -> list[str]:
         """Returns those of `tables` whose initial rows this worker must upload."""
         if due := self.native.announce_initial_rows(tables):

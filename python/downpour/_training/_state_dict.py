@@ -32,10 +32,12 @@ _WARM_START = "To start from a part of another model, use cluster.job(warm_start
 class Model(Protocol):
     """The parts of an attached model that its state dict describes."""
 
-    shares_dense: bool
     tables: dict[str, TableRows]
     mirror: Mirror
     step: Step
+
+    @property
+    def shares_dense(self) -> bool: ...
 
     def layout(self) -> dict[str, str]: ...
 

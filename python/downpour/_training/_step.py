@@ -5,6 +5,7 @@ serves the model while it computes, and `Step.push` returns the gradients. Only 
 which batches those belong to.
 """
 
+import math
 import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -17,17 +18,18 @@ from torch import Tensor, nn
 from torch.profiler import record_function
 
 from downpour import _native
-from downpour._base._device import Download, Floats, Upload, download
+from downpour._base._device import Download, Floats, Upload
 from downpour._base._environment import group_size
 from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
-from downpour._training._mirror import Mirror, Variable
+from downpour._training._mirror import Mirror
+from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
 from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
 from downpour.nn._rows import EmbeddingModule, TableRows
 
-#: The interval in steps of the comparisons that are too slow for every step.
+#: The interval in steps at which the largest buffers are compared.
 _COMPARE_ALL_STEPS = 100
 _LASTING_FREEZE_STEPS = 20
 
@@ -66,6 +68,8 @@ class Step:
         self._items = items
         self._state = State.DETACHED
         self.pushes = 0
+        #: Updates the dense weights, unless the servers do.
+        self.owner: DenseOwner | None = None
         self._has_checked_clipping = False
         #: Runs before a loop starts, which resets the optimizer state of a rule that has changed.
         self.before_training: Callable[[], None] = lambda: None
@@ -140,6 +144,8 @@ class Step:
         self._reported_frozen.clear()
         self._forget_items()
         self.overwrite(values)
+        if self.owner is not None:
+            self.owner.load()
 
     def _forget_items(self) -> None:
         if self._items is not None:
@@ -165,8 +171,8 @@ class Step:
         self._state = State.OPEN if self.is_open else State.READY
 
     def frozen(self) -> dict[str, bool]:
-        """Returns for each table and dense parameter whether it has `requires_grad=False`."""
-        parameters = self._mirror.parameters
+        """Returns for each table and served weight whether it has `requires_grad=False`."""
+        parameters = self._mirror.served_weights
         frozen = {variable.name: not variable.tensor.requires_grad for variable in parameters}
         for module in self._embeddings:
             for attribute, table in module.definitions.items():
@@ -243,9 +249,12 @@ class Step:
         has_best_model = end is not None and end.has_best_model
         if has_best_model:
             self._mirror.forget_changes()
+            if self.owner is not None:
+                self.owner.load()
         # The statistics of accumulated batches belong to a step that may follow the loop.
         is_finite = (buffer.tensor.isfinite().all() for buffer in self._mirror.buffers)
         self.refresh(keep_buffers=self.has_gradients and not has_best_model and all(is_finite))
+        self.store_owned_state()
 
     def leave_loop(self, loop: Loop) -> None:
         """Ends a loop after a `break`. No further batch will bring the last step's weights."""
@@ -319,7 +328,7 @@ class Step:
         }
 
     def _dense_gradients(self) -> dict[int, Tensor]:
-        parameters = set(self._mirror.parameters)
+        parameters = set(self._mirror.served_weights)
         return {
             index: gradient
             for index, variable in enumerate(self._mirror.variables)
@@ -357,14 +366,16 @@ class Step:
             self.overwrite(values)
 
     def _send(self, native: _native.Job, loss: Tensor | float | None, samples: int | None) -> None:
-        compares_all = self.pushes < 2 or self.pushes % _COMPARE_ALL_STEPS == 0
         with record_function("downpour::download"):
             transfer = Download()
             losses = transfer.add({"loss": loss} if isinstance(loss, Tensor) else {})
             gradients = transfer.add(self._row_gradients())
-            dense = self._mirror.read(transfer, with_parameters=compares_all)
+            dense = self._mirror.read(transfer)
+            if self.owner is not None:
+                self.owner.read(transfer)
             transfer.receive()
-        self._check_unchanged(dense.values)
+        self._mirror.check_before_push(dense)
+        self._warn_of_changed_tables()
         self._warn_of_missing_gradients()
         self._report_newly_frozen(native)
         self._mirror.store_exact_buffers(only_cheap=(self.pushes + 1) % _COMPARE_ALL_STEPS != 0)
@@ -376,6 +387,12 @@ class Step:
         if samples is None:
             samples = min((self._samples or self._abandoned_samples).values(), default=1)
         self._last_loss = float(losses["loss"][0]) if isinstance(loss, Tensor) else loss
+        if self.owner is not None:
+            has_finite_rows = all(np.isfinite(values).all() for values in gradients.values())
+            is_finite = has_finite_rows and math.isfinite(self._last_loss or 0)
+            with record_function("downpour::dense_step"):
+                self.owner.step(self.owner.agree(is_finite))
+            updates += self.owner.changes()
         self._passes.note_step()
         # The step is over even if its push fails.
         self._end(State.PUSHED if self._is_behind else State.READY)
@@ -384,6 +401,8 @@ class Step:
         self._state = State.PUSHED
         self.pushes += 1
         self._load_dense(weights, Upload(), is_of_step=True)
+        if self.owner is not None:
+            self.owner.after_push()
 
     def skip_overflow(self) -> None:
         """Ends a step that a gradient scaler has skipped. Its batches need no other step."""
@@ -493,11 +512,18 @@ class Step:
             self._mirror.store_assignments()
 
     def store_buffers(self) -> None:
-        """Gives the job the changes of buffers that no push will bring it, outside of any round."""
+        """Gives the job the changes that no push will bring it, outside of any round."""
         self._find_assignments()
         if not self._is_in_progress:
             self._mirror.store_changes()
         self._mirror.store_exact_buffers()
+        self.store_owned_state()
+
+    def store_owned_state(self) -> None:
+        """Gives the job the dense weights that the workers own, and their optimizer state."""
+        if self.owner is not None:
+            self._mirror.store_weights()
+            self.owner.store()
 
     def prepare_save(self) -> None:
         """Like `store_buffers`, but fails if other workers would see that in any order."""
@@ -507,6 +533,7 @@ class Step:
                 "that while other workers train in synchronous rounds; change it after the save, "
                 "or save after the next step or after job.wait_for_workers()"
             )
+        self._mirror.check_unchanged()
         self.store_buffers()
 
     @property
@@ -547,6 +574,7 @@ class Step:
         self.require_job()
         if not self._is_in_progress and self._buffer_for_next_round() is None:
             self._mirror.store_changes()
+        self._mirror.store_weights()
         self._pull_dense(keep_buffers)
 
     def _pull_dense(self, keep_buffers: bool) -> None:
@@ -554,8 +582,8 @@ class Step:
         mirror = self._mirror
         if not self.has_gradients:
             self._close_tables()
-        parameters = {variable: variable.tensor for variable in mirror.parameters}
-        self._check_unchanged(download(parameters))
+        mirror.check_unchanged()
+        self._warn_of_changed_tables()
         self._find_assignments()
         values = native.refresh()
         self._load_dense(values, Upload(), keep_buffers)
@@ -564,8 +592,7 @@ class Step:
             mirror.load_exact_buffers(native.read_dense)
         self.make_exact()
 
-    def _check_unchanged(self, values: Mapping[Variable, Floats]) -> None:
-        self._mirror.check_unchanged(values)
+    def _warn_of_changed_tables(self) -> None:
         for rows in self._tables.values():
             rows.warn_if_changed()
 
@@ -578,7 +605,8 @@ class Step:
     ) -> None:
         if values is None:
             return
-        self._check_unchanged({})
+        self._mirror.check_before_write()
+        self._warn_of_changed_tables()
         has_gradients = self.has_gradients
         # No step will push what has changed since a forward pass that left no gradients.
         assigned = {} if self.is_open and has_gradients else self._mirror.store_assigned_buffers()

@@ -84,12 +84,12 @@ class TrainerSupport:
         """Checks that the job's optimizer works without `DistributedDataParallel`.
 
         Raises:
-            UsageError: There are several processes, and the optimizer has `dense=None`.
+            UsageError: There are several processes, and the model has a wrapper of its own.
         """
         model = self._worker.model
         if self.is_distributed and model is not None and not model.shares_dense:
             raise UsageError(
-                "with dense=None, each worker would train dense weights of its own, because this "
+                "each worker would train dense weights of its own, because this "
                 "adapter does not use DistributedDataParallel; pass a dense rule to job.optimizer()"
             )
 

@@ -9,6 +9,7 @@ from torch import nn
 from downpour import _native
 from downpour._training._mirror import MergeRule
 from downpour._training._model import AttachedModel
+from downpour._training._owner import Ownership
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
 from downpour._training._table import Table
@@ -53,7 +54,7 @@ class Worker:
         self,
         module: nn.Module,
         trains: bool,
-        shares_dense: bool,
+        ownership: Ownership,
         merge_rules: Mapping[str, MergeRule] | None = None,
     ) -> AttachedModel:
         """Returns a model that replaces the current one once it is attached."""
@@ -63,7 +64,7 @@ class Worker:
             self.set_model,
             module,
             trains,
-            shares_dense,
+            ownership,
             merge_rules or {},
         )
 
@@ -97,15 +98,19 @@ class Worker:
     def close(self) -> None:
         if not self.session.is_usable:
             return
+        lost_write = None
         try:
             self.end_training()
             if self.model is not None:
+                lost_write = _lost_write(self.model)
                 self.model.step.make_exact()
             self.session.finish(self.state_dicts.take_final(self.model))
         except BaseException as error:
             self.abort(error)
             raise
         self._remove_hooks()
+        if lost_write is not None:
+            raise lost_write
 
     def abort(self, error: BaseException | None = None) -> None:
         """Leaves the job within seconds, even if the cluster does not respond."""
@@ -117,3 +122,13 @@ class Worker:
         # The model stays attached, so that its state dict names the job's final state.
         if self._model is not None:
             self._model.remove_hooks()
+
+
+def _lost_write(model: AttachedModel) -> UsageError | None:
+    """Returns the error for a change of the servers' weights, which must not prevent the save."""
+    try:
+        if model.trains:
+            model.mirror.check_unchanged()
+    except UsageError as error:
+        return error
+    return None

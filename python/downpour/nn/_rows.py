@@ -136,7 +136,7 @@ class TableRows:
             warn_of_initialization(self.table.name)
 
     def note_lookup(self, is_trained: bool) -> None:
-        # With dense=None, the optimizer's parameter is not the one that users freeze.
+        # In a process group, the optimizer's parameter is not the one that users freeze.
         self.parameter.requires_grad = is_trained
         self.expects_gradient |= is_trained
 

@@ -1,0 +1,178 @@
+"""Trains the dense weights on the workers (docs/reference/python.md#who-owns-the-dense-weights)."""
+
+import math
+import time
+from enum import Enum, auto
+from typing import cast
+
+import numpy as np
+import torch
+from torch import nn
+
+from downpour._base._device import Download, Floats
+from downpour._training import _packing
+from downpour._training._dense_optimizers import DenseOptimizers, Paths, State
+from downpour._training._mirror import Mirror, OwnedWeight
+from downpour._training._session import Session
+from downpour.errors import UsageError
+
+#: The shortest time between two uploads of the optimizer state that no save has asked for.
+_UPLOAD_SECONDS = 10.0
+#: Those uploads take at most this share of the chief's time.
+_UPLOAD_SHARE = 0.01
+
+
+class Ownership(Enum):
+    """Who updates the dense weights of a model."""
+
+    #: The servers apply the gradients.
+    SERVERS = auto()
+    #: Each worker steps its own optimizer, and pushes the difference.
+    WORKERS = auto()
+    #: The ranks of a process group keep their weights equal, so no step pushes them.
+    GROUP = auto()
+
+
+def ownership_of(module: nn.Module) -> Ownership:
+    """Returns the owner of a model whose dense weights have an optimizer of PyTorch."""
+    wrapper = nn.parallel.DistributedDataParallel
+    is_wrapped = any(isinstance(child, wrapper) for child in module.modules())
+    return Ownership.GROUP if is_wrapped else Ownership.WORKERS
+
+
+class DenseOwner:
+    """Steps the optimizers of the dense weights. `Step` calls the methods, in their order here."""
+
+    def __init__(self, session: Session, optimizers: DenseOptimizers, paths: Paths) -> None:
+        self._session = session
+        self.optimizers = optimizers
+        self.paths = paths
+
+    def load(self) -> None:
+        """Takes what the job has stored, after an attachment or a return to the best model."""
+
+    def read(self, transfer: Download) -> None:
+        """Adds what `agree` and `step` need on the host to the transfer of a step's gradients."""
+
+    def agree(self, is_finite: bool) -> bool:
+        """Returns whether the step applies, given whether its loss and its rows are finite."""
+        return is_finite
+
+    def lr_scale(self) -> float:
+        return self._session.native.plateau_scale()
+
+    def step(self, is_finite: bool) -> None:
+        if is_finite:
+            self.optimizers.step(self.lr_scale())
+
+    def changes(self) -> list[tuple[int, Floats]]:
+        """Returns what to push for the step, each with the index of its variable."""
+        return []
+
+    def after_push(self) -> None:
+        """Notes that a step has been pushed."""
+
+    def store(self) -> None:
+        """Gives the job what a checkpoint must have, and no push has brought."""
+
+
+class AsynchronousOwner(DenseOwner):
+    """Pushes the difference that each step makes. The chief's optimizer state is the job's."""
+
+    def __init__(
+        self, session: Session, optimizers: DenseOptimizers, paths: Paths, mirror: Mirror
+    ) -> None:
+        super().__init__(session, optimizers, paths)
+        self._mirror = mirror
+        #: The sum of each gradient of the step, which is finite if all of its elements are.
+        self._gradient_sums: dict[OwnedWeight, Floats] = {}
+        self._is_assigned: dict[OwnedWeight, Floats] = {}
+        self._changes: dict[OwnedWeight, Floats] = {}
+        self._has_checked_workers = False
+        #: The version of the optimizers' state that the job is known to have.
+        self._stored_version = 0
+        self._upload_due = 0.0
+
+    def load(self) -> None:
+        self._require_asynchrony()
+        content = self._session.native.optimizer_state()
+        if content is not None or self.optimizers.version > 0:
+            state = None if content is None else cast(State, _packing.unpack(content))
+            self.optimizers.load_state(state, self.paths)
+        self._stored_version = self.optimizers.version
+        self._upload_due = 0.0
+
+    def _require_asynchrony(self) -> None:
+        native = self._session.native
+        mode = native.consistency()
+        if mode.startswith(("sync", "hybrid")) and native.other_workers():
+            raise UsageError(
+                f"job {self._session.name!r} has several workers in mode {mode!r}, but an "
+                "optimizer in `dense` would get only its own worker's gradients; wrap the model in "
+                'DistributedDataParallel, pass a rule of downpour.optim, or use consistency="async"'
+            )
+
+    def read(self, transfer: Download) -> None:
+        weights = self._mirror.owned_weights
+        sums = {
+            weight: gradient.sum(dtype=torch.float32)
+            for weight in weights
+            if (gradient := weight.tensor.grad) is not None
+        }
+        self._gradient_sums = transfer.add(sums)
+        self._is_assigned = transfer.add({weight: weight.is_assigned() for weight in weights})
+
+    def agree(self, is_finite: bool) -> bool:
+        if not (self._has_checked_workers and all(weight.is_alone for weight in self._is_assigned)):
+            self._require_asynchrony()
+            self._has_checked_workers = True
+        return is_finite and not self._nonfinite_weights()
+
+    def _nonfinite_weights(self) -> list[OwnedWeight]:
+        sums = self._gradient_sums.items()
+        return [weight for weight, total in sums if not math.isfinite(total[0])]
+
+    def step(self, is_finite: bool) -> None:
+        if not is_finite:
+            # The engine rejects such a step, and names the variable.
+            self._changes = {
+                weight: np.full(weight.tensor.numel(), np.nan, np.float32)
+                for weight in self._nonfinite_weights()
+            }
+            return
+        assigned = {
+            weight: weight.assigned_elements()
+            for weight, is_assigned in self._is_assigned.items()
+            if is_assigned
+        }
+        self.optimizers.step(self.lr_scale(), self._session.native.missed_steps())
+        changed = [
+            weight
+            for weight in self._mirror.owned_weights
+            if weight in self._gradient_sums or weight in assigned or weight.is_written()
+        ]
+        self._changes = OwnedWeight.take_changes(changed, assigned)
+
+    def changes(self) -> list[tuple[int, Floats]]:
+        changes = self._changes
+        self._changes = {}
+        return [
+            (index, changes[variable])
+            for index, variable in enumerate(self._mirror.variables)
+            if isinstance(variable, OwnedWeight) and variable in changes
+        ]
+
+    def after_push(self) -> None:
+        # The servers take checkpoints at any time, with the state that they have then.
+        if self._session.index == 0 and (started := time.monotonic()) >= self._upload_due:
+            self._session.native.offer_optimizer_state(self._packed_state())
+            duration = time.monotonic() - started
+            self._upload_due = started + max(_UPLOAD_SECONDS, duration / _UPLOAD_SHARE)
+
+    def store(self) -> None:
+        if self._session.index == 0 and self._stored_version != self.optimizers.version:
+            self._session.store_optimizer_state(self._packed_state())
+            self._stored_version = self.optimizers.version
+
+    def _packed_state(self) -> bytes:
+        return _packing.pack(self.optimizers.state(self.paths))

@@ -1,0 +1,61 @@
+"""Notices writes to tensors on an accelerator, without waiting for it."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+
+def _layout(tensors: Sequence[Tensor]) -> list[tuple[torch.device, torch.dtype, int]]:
+    return [(tensor.device, tensor.dtype, tensor.numel()) for tensor in tensors]
+
+
+class WriteDetector:
+    """Compares tensors with a copy, since a write through `data` leaves no other trace.
+
+    The tensors of a device are joined, so that a comparison takes few kernels.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._layout = _layout(tensors)
+        self._indices: dict[torch.device, list[int]] = defaultdict(list)
+        for index, tensor in enumerate(tensors):
+            self._indices[tensor.device].append(index)
+        self._expected = self._joined(tensors)
+        #: The elements that any comparison has found changed.
+        self._is_changed = {
+            device: torch.zeros_like(values, dtype=torch.bool)
+            for device, values in self._expected.items()
+        }
+
+    def _joined(self, tensors: Sequence[Tensor]) -> dict[torch.device, Tensor]:
+        return {
+            device: torch.cat([tensors[index].detach().flatten() for index in indices])
+            for device, indices in self._indices.items()
+        }
+
+    def fits(self, tensors: Sequence[Tensor]) -> bool:
+        """Returns False if the program has moved or converted one of the tensors."""
+        return _layout(tensors) == self._layout
+
+    def expect(self, tensors: Sequence[Tensor]) -> None:
+        """Takes the current values for the unchanged ones. Earlier findings remain."""
+        self._expected = self._joined(tensors)
+
+    def compare(self, tensors: Sequence[Tensor]) -> None:
+        for device, values in self._joined(tensors).items():
+            self._is_changed[device] = self._is_changed[device] | values.ne(self._expected[device])
+
+    def findings(self) -> dict[torch.device, Tensor]:
+        """Returns for each device whether a comparison has found a change, as a scalar on it."""
+        return {device: is_changed.any() for device, is_changed in self._is_changed.items()}
+
+    def changed(self) -> list[int]:
+        """Waits for the devices, and returns the indices of the tensors with a change."""
+        changed = []
+        for device, indices in self._indices.items():
+            if self._is_changed[device].any():
+                parts = self._is_changed[device].split([self._layout[at][2] for at in indices])
+                changed += [at for at, part in zip(indices, parts, strict=True) if part.any()]
+        return changed
