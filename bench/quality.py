@@ -32,6 +32,7 @@ SLEEP = 0.012
 METRICS = ["auc", "logloss", "calibration", "recall@10", "recall@20"]
 MODELS = {
     "DeepFM": downpour.models.DeepFM,
+    "DeepFM-Muon": downpour.models.DeepFM,
     "DCNv2": downpour.models.DCNv2,
     "DLRM": downpour.models.DLRM,
     "MLP": partial(downpour.models.DCNv2, cross_layers=0, stacked=True, batch_norm=False),
@@ -69,6 +70,7 @@ def cases():
     for task, epochs in (("clicks", 4), ("census", 3), ("generated-clicks", 1)):
         for model, count in itertools.product(["DeepFM", "DCNv2", "MLP"], [1, 32]):
             yield Case("workers", task, model, epochs, 256, count)
+    yield from (Case("workers", "clicks", "DeepFM-Muon", 4, 256, count) for count in (1, 4))
     # Each of 16 workers takes about 50 steps.
     for settings in (
         ("pairs", "TwoTower", 3, 300),
@@ -85,6 +87,14 @@ def start_process(barrier):
     torch.set_num_threads(1)
 
 
+def muon(model):
+    """Returns Muon for the matrices of the hidden layers, and Adam for the other dense weights."""
+    layers = [module for module in model.modules() if isinstance(module, torch.nn.Linear)]
+    matrices = [layer.weight for layer in layers if layer.out_features > 1]
+    others = [own for own in model.parameters() if all(own is not matrix for matrix in matrices)]
+    return [torch.optim.Muon(matrices, lr=0.02), torch.optim.Adam(others)]
+
+
 def work(index, address, case, schema, directory):
     """Trains a new model as one of the job's workers, and returns its staleness."""
     sleep = SLEEP * case.workers if case.workers > 1 else 0
@@ -93,7 +103,8 @@ def work(index, address, case, schema, directory):
         ready.wait()
         torch.manual_seed(case.seed)
         model = MODELS[case.model](schema)
-        job.optimizer(model).register_step_pre_hook(lambda *_: time.sleep(sleep))
+        dense = {"dense": muon(model)} if case.model.endswith("Muon") else {}
+        job.optimizer(model, **dense).register_step_pre_hook(lambda *_: time.sleep(sleep))
         options = {"epochs": case.epochs, "batch_size": case.batch_size, "seed": case.seed}
         job.fit(model, directory / "train.parquet", progress=False, **options)
         return job.staleness

@@ -111,6 +111,10 @@ class Program(Brief):
     source: Literal["own", "prefetch", "loader", "fit"] = "own"
     consistency: Literal["async", "sync"] = "sync"
     shards: int = 1
+    #: Who updates the dense weights.
+    owner: Literal["servers", "workers"] = "servers"
+    #: Whether the program limits the weights of a layer after each step, through `data`.
+    clamps: bool = False
     groups: tuple[Group, ...] = ()
     scheduler: Scheduler | None = None
     #: The call that clips: the optimizer's method, or a function of `torch.nn.utils`.
@@ -199,6 +203,26 @@ def _groups(draw) -> tuple[Group, ...]:
     return tuple(groups)
 
 
+def _owned_by_workers(draw, program: Program) -> Program:
+    """A worker's optimizer may be of any class, but has no tables and no schedule of the job."""
+    name = program.dense.name
+    if name == "Adam":
+        name = draw(_one_of("Adam", "Adamax", "NAdam", "RAdam"))
+    groups = [
+        Group(modules, group.options)
+        for kind in (TABLES, LAYERS)
+        for group in program.groups
+        if (modules := tuple(module for module in group.modules if module in kind))
+    ]
+    return replace(
+        program,
+        owner="workers",
+        dense=Rule(name, program.dense.options),
+        groups=tuple(groups),
+        clamps=program.source != "fit" and _chance(draw, 2),
+    )
+
+
 def _scheduler(draw, program: Program) -> Scheduler:
     names = ["cosine", "one cycle", "step", "exponential", "lambda", "cyclic", "sequential"]
     must_follow = program.shares_loader or program.source == "fit"
@@ -281,6 +305,8 @@ def programs(draw, workers=(1, 1, 2, 3), sources=("own", "own", "prefetch", "loa
         has_missing_labels=_chance(draw, 2),
         has_batch_norm=_chance(draw, 3),
     )
+    if program.has_one_worker and _chance(draw, 2):
+        program = _owned_by_workers(draw, program)
     if _chance(draw, 2):
         program = replace(program, buffers=tuple(name for name in BUFFERS if _chance(draw, 2)))
     if source != "fit":

@@ -151,6 +151,8 @@ class Optimizer(torch.optim.Optimizer):
         tables = [update.parameter for update in others if update.used_rows is not None]
         dense = [update.parameter for update in others if update.used_rows is None]
         groups += [{"params": parameters} for parameters in (tables, dense) if parameters]
+        if job.program.owner == "workers":
+            groups.sort(key=lambda group: updates[group["params"][0]].used_rows is None)
         for group in groups:
             first, *rest = (updates[parameter].rule.options for parameter in group["params"])
             for name, value in first.items():

@@ -345,6 +345,8 @@ class Script:
         results = self._clip() if self.program.clipping else {}
         self.scaler.step(self.optimizer, samples=samples)
         self.scaler.update()
+        if self.program.clamps:
+            self.model.hidden.weight.data.clamp_(-0.2, 0.2)
         if isinstance(self.scheduler, lr_scheduler.ReduceLROnPlateau):
             self.scheduler.step(1.0)
         elif self.scheduler and not self.program.follows_progress:

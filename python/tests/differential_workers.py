@@ -76,13 +76,28 @@ def _rule(rule: Rule) -> downpour.optim.Rule:
     return getattr(downpour.optim, rule.name)(**rule.options, **rule.schedule, **rule.projection)
 
 
+def _dense_optimizer(rule: Rule, model: Model, groups: list[dict]) -> torch.optim.Optimizer:
+    grouped = {parameter for group in groups for parameter in group["params"]}
+    dense = (own for name, own in model.named_parameters() if name.split(".")[0] not in TABLES)
+    if others := [parameter for parameter in dense if parameter not in grouped]:
+        groups = [*groups, {"params": others}]
+    return getattr(torch.optim, rule.name)(groups, **rule.options)
+
+
 def _optimizer(program: Program, job: downpour.Job, model: Model) -> downpour.Optimizer:
     """Attaches the model. This is the only function that knows who owns the dense weights."""
+    groups = groups_of(program, model)
+    if program.owner == "servers":
+        dense = _rule(program.dense)
+    else:
+        table_groups = sum(group.modules[0] in TABLES for group in program.groups)
+        dense = _dense_optimizer(program.dense, model, groups[table_groups:])
+        groups = groups[:table_groups]
     return job.optimizer(
         model,
         _rule(program.sparse),
-        _rule(program.dense),
-        groups=groups_of(program, model),
+        dense,
+        groups=groups,
         buffers={name: BUFFERS[name] for name in program.buffers if BUFFERS[name] != "last"},
         on_nonfinite="skip",
     )

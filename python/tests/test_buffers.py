@@ -327,8 +327,6 @@ def test_what_cannot_be_merged_is_refused(job):
     ]:
         with pytest.raises(ValueError, match=problem):
             job.optimizer(Observer(), buffers=buffers)
-    with pytest.raises(downpour.UsageError, match="dense=None"):
-        job.optimizer(Observer(), dense=None, buffers=RULES)
     model = Observer()
     optimizer = job.optimizer(model, buffers=RULES)
     model(3).backward()

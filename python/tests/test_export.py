@@ -386,15 +386,16 @@ def test_stored_network_takes_the_weights_of_any_checkpoint(job, tmp_path, dtype
 
 
 @pytest.mark.full
-def test_local_dense_weights_are_exported_but_not_stored(job, tmp_path, caplog):
+def test_weights_that_workers_own_are_exported_and_stored(job, tmp_path):
     model = nn.Sequential(Embedding("item", 4, init=INIT), nn.Linear(4, 1))
-    job.optimizer(model, dense=None)
+    job.optimizer(model, dense=torch.optim.RAdam)
+    nn.init.constant_(model[1].bias, 3.0)
     job.export(tmp_path / "model", torch.arange(2))
     actual = score(tmp_path / "model", {"input": [7]}, "output")
     assert_close(actual, model.eval()(torch.tensor([7])))
-    assert "not stored with the job" in caplog.text
-    with pytest.raises(subprocess.CalledProcessError):
-        export_again(job, tmp_path)
+    assert_close(
+        score(export_again(job, tmp_path), {"input": [7]}, "output"), model(torch.tensor([7]))
+    )
 
 
 @pytest.mark.full

@@ -179,9 +179,8 @@ def test_mistakes_name_their_fix(job, clicks):
         job.fit(model, clicks, SCHEMA, loss=nn.MSELoss())
     with pytest.raises(downpour.UsageError, match=r"shape \[400\], got \[400, 2\]"):
         job.fit(model, clicks, SCHEMA)
-    job.optimizer(model, dense=None)
-    with pytest.raises(downpour.UsageError, match="dense=None"):
-        job.fit(model, clicks, SCHEMA)
+    with pytest.raises(downpour.UsageError, match="already has another optimizer"):
+        job.fit(model, clicks, SCHEMA, dense=torch.optim.RAdam)
 
 
 def test_a_retriever_takes_paths_that_can_be_listed_once(job, tmp_path):

@@ -164,21 +164,18 @@ def test_ddp_keeps_dense_weights_equal_while_rows_train(tmp_path, launcher, wrap
                 model = nn.parallel.DistributedDataParallel(model)
             with downpour.connect() as cluster:
                 job = cluster.job(f"ddp-{wrap_first}", shards=4)
-                sparse = job.optimizer(model, dense=None)
                 if not wrap_first:
                     dist.init_process_group("gloo")
                     model = nn.parallel.DistributedDataParallel(model)
-                dense = torch.optim.Adam(model.parameters(), lr=0.01)
+                optimizer = job.optimizer(model, dense=torch.optim.Adam(model.parameters(), 0.01))
                 weights = model.module[1].weight
                 start, rows = weights.tolist(), job.table("item").read(range(4))
                 dist.barrier()
                 for _ in range(5):
                     loss = (model(torch.tensor([[2 * rank, 2 * rank + 1]])) - rank - 1) ** 2
-                    sparse.zero_grad()
-                    dense.zero_grad()
+                    optimizer.zero_grad()
                     loss.sum().backward()
-                    sparse.step()
-                    dense.step()
+                    optimizer.step()
                 job.refresh()
                 dist.barrier()
                 moved = (job.table("item").read(range(4)) != rows).all(axis=1).tolist()

@@ -312,8 +312,7 @@ def test_rows_move_under_torch_compile_without_a_compilation_per_step(job, data,
 def test_dense_weights_can_stay_with_the_users_optimizer(job, data):
     model = Net(norm=True)
     own = torch.optim.SGD(model.parameters(), 0.5)
-    optimizer = job.optimizer(model, optim.SGD(0.5), None)
-    optimizer.register_step_post_hook(lambda *_: (own.step(), own.zero_grad())[0])
+    optimizer = job.optimizer(model, optim.SGD(0.5), own)
     reference = twin(job, model)
     train(model, optimizer, data(5))
     train(reference, torch.optim.SGD(reference.parameters(), 0.5), data(5))
@@ -339,7 +338,7 @@ def test_changes_that_would_be_lost_are_refused(job):
 
 def test_an_overflow_is_forgotten_if_only_the_model_is_zeroed(job):
     model, scaler = Net(), torch.amp.GradScaler("cpu")
-    optimizer = job.optimizer(model, dense=None)
+    optimizer = job.optimizer(model, dense=torch.optim.RAdam)
     for factor, batch in zip([torch.inf, 1.0], batches(2), strict=True):
         assert not stored(job)
         model.zero_grad()

@@ -165,8 +165,8 @@ def test_a_load_keeps_the_consistency_and_the_optimizer(job, saved):
     assert scores(other) == scores(model)
 
 
-def test_local_dense_weights_return_with_the_rows(saved):
-    model, optimizer = trained(saved, dense=None)
+def test_weights_of_workers_return_with_the_rows(saved):
+    model, optimizer = trained(saved, dense=torch.optim.RAdam)
     expected = scores(model)
     state = kept(model)
     train(model, optimizer)

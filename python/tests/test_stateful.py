@@ -47,7 +47,7 @@ from support import stored
 
 import downpour
 from downpour._export import _graph
-from downpour._training import _exact
+from downpour._training import _exact, _packing
 from downpour.data import _signature
 
 LOCATIONS = ("own", "other")
@@ -73,7 +73,12 @@ class Counter(clusters.Counter):
         self.items = downpour.nn.ItemSet(SCHEMA, "key")
         self.seen = torch.nn.Buffer(torch.full([len(KEYS)], SEEN_OFFSET))
         self.table.register_forward_pre_hook(self.count_lookups)
-        self.optimizer = job.optimizer(self, sparse=rule, buffers={"seen": "sum"})
+        self.optimizer = job.optimizer(
+            self, sparse=rule, dense=self.dense(), buffers={"seen": "sum"}
+        )
+
+    def dense(self):
+        return downpour.optim.Adam()
 
     def count_lookups(self, table, arguments):
         if table.training and torch.is_grad_enabled():
@@ -82,6 +87,33 @@ class Counter(clusters.Counter):
     def learn(self, batch):
         self.items.observe(batch)
         self.push(batch["key"])
+
+
+class Marking(torch.optim.Optimizer):
+    """Subtracts the gradients. It has no rate to be lowered, and a number as its state."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            if parameter.grad is not None:
+                parameter.data -= parameter.grad
+
+
+class OwningCounter(Counter):
+    """A counter whose workers own the dense weights. The weight `trained` counts as `seen` does."""
+
+    def dense(self):
+        self.trained = torch.nn.Parameter(torch.zeros(len(KEYS)))
+        self.marking = Marking(self.parameters())
+        return self.marking
+
+    def count_lookups(self, table, arguments):
+        before = self.seen.clone()
+        super().count_lookups(table, arguments)
+        if table.training and torch.is_grad_enabled():
+            self.trained.backward((before - self.seen).float())
 
 
 @dataclass(frozen=True)
@@ -100,6 +132,8 @@ class Model:
     seen: tuple[int, ...] = (0,) * len(KEYS)
     #: The samples that the job has trained.
     progress: int = 0
+    #: The optimizer state of an `OwningCounter`.
+    mark: int | None = None
 
     def counts(self):
         return [self.rows.get(key, 0) for key in KEYS]
@@ -141,8 +175,13 @@ class Lifecycle(RuleBasedStateMachine):
                 # SIGTERM raises it, and Hypothesis would take it for such a failure.
                 raise KeyboardInterrupt from error
 
-    @initialize(replicas=st.integers(1, 2), compression=st.sampled_from(["on", "off"]))
-    def start(self, replicas, compression):
+    @initialize(
+        replicas=st.integers(1, 2),
+        compression=st.sampled_from(["on", "off"]),
+        kind=st.sampled_from([OwningCounter, Counter]),
+    )
+    def start(self, replicas, compression, kind):
+        self.kind = kind
         for path in self.foreign_files():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text("mine")
@@ -163,7 +202,7 @@ class Lifecycle(RuleBasedStateMachine):
             # A position inside a task needs the number of shards that its checkpoint has.
             options["shards"] = None
         self.job = self.cluster.job(self.own, replicas=self.replicas, keep_checkpoints=2, **options)
-        self.counter = Counter(self.job, DIM)
+        self.counter = self.kind(self.job, DIM)
         self.is_frozen = False
 
     def model_in(self, location):
@@ -207,7 +246,7 @@ class Lifecycle(RuleBasedStateMachine):
                     counter.push(batch["key"])
 
         with self.cluster.connection.job(JOB, worker=1) as other:
-            counter = Counter(other, DIM)
+            counter = self.kind(other, DIM)
             counter.table.requires_grad_(not self.is_frozen)
             work(other, counter, first_steps)
         work(self.job, self.counter, None)
@@ -271,7 +310,7 @@ class Lifecycle(RuleBasedStateMachine):
     def average_stale_steps(self):
         rule = downpour.optim.Adagrad(1.0)
         with self.cluster.connection.job(JOB, worker=1) as other:
-            push_late(Counter(self.job, DIM, rule), Counter(other, DIM, rule))
+            push_late(self.kind(self.job, DIM, rule), self.kind(other, DIM, rule))
         self.count(KEYS, 4 + 4 * 3)
         name = self.job.save()
         with self.cluster.connection.open(JOB, checkpoint=self.own) as restored:
@@ -460,6 +499,9 @@ class Lifecycle(RuleBasedStateMachine):
 
     @rule(location=locations, full=st.booleans())
     def train_and_save(self, location, full):
+        if self.kind is OwningCounter:
+            self.live = replace(self.live, mark=next(self.numbers))
+            self.counter.marking.state[self.counter.trained]["mark"] = self.live.mark
         # Without a change, a wrong choice among the checkpoints would not show.
         self.train(KEYS[::3])
         self.record(location, self.job.save(self.root / location))
@@ -512,9 +554,8 @@ class Lifecycle(RuleBasedStateMachine):
     def start_fresh(self, warm):
         self.join(fresh=True, warm_start=self.own / JOB if warm else None)
         source = self.model_in("own") if warm else Model(0, {})
-        self.live = Model(
-            next(self.numbers), source.rows, source.streamed, items=source.items, seen=source.seen
-        )
+        life = next(self.numbers)
+        self.live = replace(source, life=life, negated=False, item_id="key", progress=0)
         self.train(KEYS[:2])
         self.export(negated=warm)
 
@@ -569,6 +610,9 @@ class Lifecycle(RuleBasedStateMachine):
         assert self.job.progress == self.live.progress
         assert items(self.job) == self.live.items
         assert seen(self.job) == self.live.seen
+        if self.kind is OwningCounter:
+            assert owned(self.job) == (self.live.seen, self.live.mark)
+            assert self.counter.marking.state[self.counter.trained].get("mark") == self.live.mark
         assert self.job.signature.ids.get("item") == self.live.item_id
         for location, name in self.current.items():
             assert current(self.root / location) == name
@@ -590,6 +634,8 @@ class Lifecycle(RuleBasedStateMachine):
             assert restored.progress == expected.progress
             assert items(restored) == expected.items
             assert seen(restored) == expected.seen
+            if self.kind is OwningCounter:
+                assert owned(restored) == (expected.seen, expected.mark)
             assert restored.signature.ids.get("item") == expected.item_id
         path = self.root / "checked"
         run_psctl("export", JOB, "--from", self.root / location, "--to", path)
@@ -606,6 +652,13 @@ def seen(job):
     [parts] = job._native.read_dense([f"model/seen{_exact.SUFFIX}"])
     sums = _exact.decode(torch.from_numpy(parts).view(len(KEYS), -1), torch.int64)
     return tuple((sums - SEEN_OFFSET).tolist())
+
+
+def owned(job):
+    """Returns the weight and the optimizer state of an `OwningCounter`, as the job has them."""
+    [trained] = job._native.read_dense(["model/trained"])
+    state = _packing.unpack(job._native.optimizer_state())
+    return tuple(trained.tolist()), state["trained"]["state"].get("mark")
 
 
 def scores(path):

@@ -38,9 +38,7 @@ class ParameterState(TypedDict):
 State = dict[str, ParameterState]
 
 
-def build(
-    given: object, module: nn.Module, tables: Container[int]
-) -> list[torch.optim.Optimizer]:
+def build(given: object, module: nn.Module, tables: Container[int]) -> list[torch.optim.Optimizer]:
     """Returns the optimizers for a `dense` argument that is not a rule of the servers."""
     if isinstance(given, type | partial):
         dense = [parameter for parameter in module.parameters() if id(parameter) not in tables]

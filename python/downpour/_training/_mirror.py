@@ -202,22 +202,8 @@ class OwnedWeight(Variable):
         self._unassigned = self.tensor.detach().clone()
         self.written = None
 
-    @staticmethod
-    def take_changes(
-        weights: Iterable["OwnedWeight"], assigned: Mapping["OwnedWeight", Tensor]
-    ) -> dict["OwnedWeight", Floats]:
-        """Returns what to push for the weights that differ from the job's.
-
-        `assigned` has the results of `assigned_elements` from before the optimizer's step.
-        """
-        transfer = Download()
-        values = transfer.add({weight: weight.tensor for weight in weights})
-        masks = transfer.add(assigned)
-        transfer.receive()
-        changes = {weight: weight._take(own, masks.get(weight)) for weight, own in values.items()}
-        return {weight: change for weight, change in changes.items() if change is not None}
-
-    def _take(self, values: Floats, is_assigned: Floats | None) -> Floats | None:
+    def take_change(self, values: Floats, is_assigned: Floats | None) -> Floats | None:
+        """Returns what to push for the tensor's `values`, and assumes that the job gets it."""
         before = self._expected()
         if before is None or self.written is None:
             return None
@@ -233,6 +219,21 @@ class OwnedWeight(Variable):
             self.written[elements] = change[elements] = _unmarked(values[elements])
             change.view(np.uint32)[elements] |= _ASSIGNMENT_BIT
         return change
+
+
+def take_weight_changes(
+    weights: Iterable[OwnedWeight], assigned: Mapping[OwnedWeight, Tensor]
+) -> dict[OwnedWeight, Floats]:
+    """Returns what to push for the weights that differ from the job's.
+
+    `assigned` has the results of `assigned_elements` from before the optimizer's step.
+    """
+    transfer = Download()
+    values = transfer.add({weight: weight.tensor for weight in weights})
+    masks = transfer.add(assigned)
+    transfer.receive()
+    changes = {weight: weight.take_change(own, masks.get(weight)) for weight, own in values.items()}
+    return {weight: change for weight, change in changes.items() if change is not None}
 
 
 def _unmarked(values: Floats) -> Floats:
@@ -848,11 +849,11 @@ class Mirror:
             for weight in self.owned_weights
             if is_assigned[weight]
         }
-        for weight, change in OwnedWeight.take_changes(assigned, assigned).items():
+        for weight, change in take_weight_changes(assigned, assigned).items():
             self._store.merge_dense(weight.name, change)
         # This brings the digits that earlier changes have rounded, which matter only to one worker.
         exact = [weight for weight in self.owned_weights if weight.is_alone]
-        for weight, change in OwnedWeight.take_changes(exact, {}).items():
+        for weight, change in take_weight_changes(exact, {}).items():
             self._store.merge_dense(weight.name, change)
 
     def store_deferred_assignments(self) -> dict[Variable, Floats]:

@@ -127,7 +127,9 @@ class AttachedModel:
             owns_weights = ownership is Ownership.WORKERS
             self.mirror.add_tensors(module, self.table_of, stored, merge_rules, owns_weights)
         elif merge_rules:
-            raise UsageError("buffers: DistributedDataParallel merges the buffers itself; omit this")
+            raise UsageError(
+                "buffers: DistributedDataParallel merges the buffers itself; omit this"
+            )
         self.step = Step(self.session, self.mirror, self.embeddings, self.tables, self.items)
         if not self.tables and not self.mirror.parameters:
             raise ValueError("model has no downpour.nn module and no dense weights to share")

@@ -12,7 +12,7 @@ from torch import nn
 from downpour._base._device import Download, Floats
 from downpour._training import _packing
 from downpour._training._dense_optimizers import DenseOptimizers, Paths, State
-from downpour._training._mirror import Mirror, OwnedWeight
+from downpour._training._mirror import Mirror, OwnedWeight, take_weight_changes
 from downpour._training._session import Session
 from downpour.errors import UsageError
 
@@ -151,7 +151,7 @@ class AsynchronousOwner(DenseOwner):
             for weight in self._mirror.owned_weights
             if weight in self._gradient_sums or weight in assigned or weight.is_written()
         ]
-        self._changes = OwnedWeight.take_changes(changed, assigned)
+        self._changes = take_weight_changes(changed, assigned)
 
     def changes(self) -> list[tuple[int, Floats]]:
         changes = self._changes
