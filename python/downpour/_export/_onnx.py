@@ -34,8 +34,8 @@ from downpour._export._lengths import Lengths
 from downpour._export._lookups import Lookup, is_padding, result_of
 from downpour._export._modes import Portable, replacing, widen
 from downpour._training import _exact
-from downpour._training._mirror import ExactBuffer, Variable
 from downpour._training._model import AttachedModel
+from downpour._training._variables import ExactBuffer, Variable
 from downpour.data._batch import Bags, Batch, SparseFeatures
 from downpour.data._schema import Schema
 from downpour.errors import UsageError

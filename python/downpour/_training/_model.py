@@ -19,12 +19,13 @@ from downpour._base._environment import group_size
 from downpour._training import _network
 from downpour._training._guard import checking_optimizers
 from downpour._training._item_set import SharedItems
-from downpour._training._mirror import Definition, MergeRule, Mirror, Variable
+from downpour._training._mirror import Mirror
 from downpour._training._owner import Ownership
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
 from downpour._training._step import Step
 from downpour._training._table import Table
+from downpour._training._variables import Definition, MergeRule, Variable
 from downpour._training._whole_tables import WholeTables
 from downpour.data import _signature
 from downpour.data._batch import Batch

@@ -23,10 +23,10 @@ from downpour._training._groups import (
     defaults_of,
     make_groups,
 )
-from downpour._training._mirror import Definition
 from downpour._training._model import AttachedModel
 from downpour._training._owner import AsynchronousOwner, DenseOwner, Ownership
 from downpour._training._scheduler import Scheduling
+from downpour._training._variables import Definition
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")

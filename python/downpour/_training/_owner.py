@@ -12,8 +12,9 @@ from torch import nn
 from downpour._base._device import Download, Floats
 from downpour._training import _packing
 from downpour._training._dense_optimizers import DenseOptimizers, Paths, State
-from downpour._training._mirror import Mirror, OwnedWeight, take_weight_changes
+from downpour._training._mirror import Mirror
 from downpour._training._session import Session
+from downpour._training._variables import OwnedWeight, take_weight_changes
 from downpour.errors import UsageError
 
 #: The shortest time between two uploads of the optimizer state that no save has asked for.

@@ -22,9 +22,10 @@ from downpour._base._device import Download, Floats, Upload
 from downpour._base._environment import group_size
 from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
-from downpour._training._mirror import Mirror, Variable
+from downpour._training._mirror import Mirror
 from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
+from downpour._training._variables import Variable
 from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
 from downpour.nn._rows import EmbeddingModule, TableRows
