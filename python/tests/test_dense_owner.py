@@ -231,7 +231,9 @@ def test_fit_ends_on_the_best_weights_and_their_state(cluster, job, clicks, tmp_
         seen.append(copy.deepcopy([*state_of(dense), *model.mlp.parameters()]))
         return {"auc": 1 / len(seen)}
 
-    validation = downpour.Validation(evaluate, plateau_factor=0.5, plateau_patience=1)
+    validation = downpour.Validation(
+        evaluate, keep_best=True, plateau_factor=0.5, plateau_patience=0
+    )
     with cluster.job(job.name, checkpoints=tmp_path / "best") as job:
         job.fit(model, clicks, SCHEMA, dense=dense, epochs=3, validation=validation)
         assert_equal([*state_of(dense), *model.mlp.parameters()], seen[0])
@@ -244,7 +246,7 @@ def test_a_step_that_is_not_finite_reaches_no_optimizer(job):
     optimizer = job.optimizer(model, dense=dense)
     train(model, optimizer)
     before = copy.deepcopy([*state_of(dense), *model.mlp.parameters()])
-    for parameter, name in [(model.mlp[3].bias, r"mlp\.3\.bias"), (model.bag.rows, '"t"')]:
+    for parameter, name in [(model.mlp[3].bias, r"mlp\.3\.bias"), (model.bag.rows, "of t is")]:
         optimizer.zero_grad()
         loss_of(model, next(batches(1))).backward()
         parameter.grad.fill_(torch.inf)

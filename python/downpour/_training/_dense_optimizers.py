@@ -191,6 +191,9 @@ class DenseOptimizers:
             extra = dict(optimizer.state_dict())
             states = extra.pop("state")
             for group, saved in zip(optimizer.param_groups, extra.pop("param_groups"), strict=True):
+                # No step has trained a group that was added later.
+                if id(group) not in self._state_keys:
+                    continue
                 own = {key: saved[key] for key in sorted(self._state_keys[id(group)] - {"params"})}
                 for parameter, index in zip(group["params"], saved["params"], strict=True):
                     result[paths[id(parameter)]] = ParameterState(
