@@ -112,9 +112,9 @@ impl Contributions {
             self.bytes -= buffered.bytes();
             *buffered = Contribution { round, ..Contribution::default() };
         }
-        let counts_step =
-            matches!(change, Change::Rows { .. }) && !buffered.rates.contains_key(&variable);
-        if buffered.round == round && (counts_step || !change.is_empty()) {
+        let is_first = || buffered.updates.iter().all(|(known, _)| *known != variable);
+        let is_needed = !change.is_empty() || (matches!(change, Change::Rows { .. }) && is_first());
+        if buffered.round == round && is_needed {
             self.bytes += cost(&change);
             buffered.updates.push((variable, change));
         }
