@@ -112,6 +112,7 @@ def scalars(job, dense=None):
     return model["weights"], step
 
 
+@pytest.mark.device
 def test_steps_add_up_and_a_write_counts_once(cluster, job):
     job.close()
     options = {"staleness_correction": False}
@@ -240,6 +241,7 @@ def test_fit_ends_on_the_best_weights_and_their_state(cluster, job, clicks, tmp_
     assert (rates[0], rates[-1]) == (0.01, 0.005)
 
 
+@pytest.mark.device
 def test_a_step_that_is_not_finite_reaches_no_optimizer(job):
     model = Net()
     dense = muon_and_adamw(model)
@@ -256,6 +258,7 @@ def test_a_step_that_is_not_finite_reaches_no_optimizer(job):
     assert_equal([*state_of(dense), *model.mlp.parameters()], before)
 
 
+@pytest.mark.device
 def test_one_scheduler_and_one_state_dict_cover_all(job):
     model = Net()
     dense = muon_and_adamw(model)
@@ -313,6 +316,7 @@ def test_packed_state_keeps_its_types():
         _packing.pack({"seen": set()})
 
 
+@pytest.mark.device
 @pytest.mark.parametrize("source", ["own", "loader"])
 @pytest.mark.parametrize("is_inside_step", [False, True])
 def test_a_write_to_a_weight_of_the_servers_raises(job, clicks, source, is_inside_step):
@@ -337,6 +341,7 @@ def test_a_write_to_a_weight_of_the_servers_raises(job, clicks, source, is_insid
     assert steps <= written + 1 + (DEVICE.type != "cpu")
 
 
+@pytest.mark.device
 def test_a_last_write_raises_before_a_save_and_after_a_close(cluster, job, tmp_path):
     job.close()
     job = cluster.job(job.name, checkpoints=tmp_path)

@@ -21,7 +21,7 @@ def test_another_optimizer_cannot_step_the_model(job):
     model = Net()
     job.optimizer(model)
     for part in (model.bag, model.mlp):
-        with pytest.raises(downpour.UsageError, match=r"step the result of job\.optimizer"):
+        with pytest.raises(downpour.UsageError, match=r"step only the result of job\.optimizer"):
             train(model, torch.optim.SGD(part.parameters()), batches(1))
 
 
