@@ -86,6 +86,7 @@ nav:
       - State dicts: guides/state-dicts.md
       - Lightning, Accelerate and Transformers: guides/trainers.md
       - DeepCTR-Torch, torch-rechub and FuxiCTR: guides/model-libraries.md
+      - Graphs and language models: guides/graphs-and-language-models.md
       - From TorchRec: guides/from-torchrec.md
   - Serving:
       - Export a model: guides/export.md

@@ -20,6 +20,7 @@ CHECKED = {
     "guides/end-to-end.md",
     "guides/from-pytorch.md",
     "guides/from-torchrec.md",
+    "guides/graphs-and-language-models.md",
     "guides/interaction-logs.md",
     "guides/model-libraries.md",
     "guides/online-learning.md",
