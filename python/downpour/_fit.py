@@ -15,14 +15,14 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from downpour import _export
-from downpour._base import _torch_private
+from downpour._base import _check, _torch_private
 from downpour._evaluation import _outputs
+from downpour._training import _wrappers
 from downpour._training._groups import DenseSource
 from downpour._training._label_check import LabelCheck
 from downpour._training._loader import Loader, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._optimizer import Optimizer
-from downpour._training._step import Step
 from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch
@@ -75,17 +75,20 @@ def fit(
         raise TypeError(f"fit has no argument {name!r}; call job.optimizer(model, ...) before it")
     if isinstance(loss, torch.nn.Module) or not (loss is None or callable(loss)):
         raise TypeError("loss must be a function that takes a batch and calls the model")
-    loss = loss or getattr(module, "training_loss", None)
+    _check.instance("model", module, torch.nn.Module, "a torch.nn.Module")
+    inner = module if _wrappers.replicator(module) is None else _wrappers.unwrapped(module)
+    if loss is None and (method := getattr(inner, "training_loss", None)) is not None:
+        loss = _wrappers.synchronizing(module, method)
     if loss is not None and outputs is not None:
         raise ValueError("outputs applies only to the schema's loss; pass it to job.evaluate")
-    schema = getattr(module, "schema", None) if schema is None else schema
+    schema = getattr(inner, "schema", None) if schema is None else schema
     # The data is read more than once, which the result of `Path.glob` does not allow.
     data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
     optimizer = _own_optimizer(worker.model, module, dense)
     if optimizer is None:
         optimizer = new_optimizer(module) if dense is None else new_optimizer(module, dense=dense)
     model = worker.require_model()
-    run = Run(model.step)
+    run = Run(model)
     is_open_ended = False
     if validation is not None:
         has_no_end = "epochs" not in options and not isinstance(data, Stream)
@@ -133,8 +136,6 @@ def _own_optimizer(
         return None
     if model.root is not _torch_private.uncompiled(module):
         return None
-    if not model.shares_dense:
-        raise UsageError("job.fit cannot train a DistributedDataParallel model; unwrap it")
     if dense is not None and dense != model.dense_source:
         raise UsageError(
             "dense: the model already has another optimizer, whose `sparse` and `groups` would be "
@@ -146,8 +147,9 @@ def _own_optimizer(
 class Run:
     """One call of `Job.fit`, which records this worker's losses and validations."""
 
-    def __init__(self, step: Step) -> None:
-        self._step = step
+    def __init__(self, model: AttachedModel) -> None:
+        self._step = model.step
+        self._group = model.group
         self._epoch = 0
         self._epochs: dict[int, EpochLoss] = {}
         self._validations: list[dict[str, object]] = []
@@ -172,7 +174,10 @@ class Run:
             loss = loss_of(batch)
             # The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
             # A quiet stream consists of such batches.
-            (loss * (len(batch) / loader.options.train_options.batch_size)).backward()
+            share = len(batch) / loader.options.train_options.batch_size
+            if self._group is not None and self._group.has_copy:
+                share /= self._group.ranks.size
+            (loss * share).backward()
             return loss
 
         with torch.enable_grad():
@@ -193,6 +198,9 @@ class Run:
     ) -> Tensor | None:
         """Returns the loss, or `None` for a batch of a stream on which the model fails twice."""
         source = loader.source
+        if self._group is not None:
+            # The other ranks would wait for this one's gradients.
+            return compute(batch)
         # At the end of the data, a batch would be dropped without proof that the model works.
         if not isinstance(source, Stream) or not (source.follow or self._step.has_pushed):
             return compute(batch)

@@ -237,6 +237,7 @@ class Job:
             _check.choice(f"buffers[{name!r}]", rule, ("last", "sum", "max"))
         _check.instance("model", model, torch.nn.Module, "a torch.nn.Module")
         ownership = ownership_of(model) if is_for_workers(dense) else Ownership.SERVERS
+        self._worker.recover()
         attached = self._worker.new_model(model, True, ownership, buffers)
         self._worker.end_training()
         is_loaded = attached.apply_loaded_state()
@@ -341,6 +342,7 @@ class Job:
                 raise UsageError(f"model: the embedding_dim of table {name!r} must be {dim}")
         self._worker.end_training()
         attached.attach(None, False)
+        self._worker.warn_of_stale_weights()
 
     def refresh(self) -> None:
         """Waits for this worker's pushes, and loads the current dense weights into the model.
@@ -378,7 +380,8 @@ class Job:
 
         All workers of the job share the data, and may join or fail at any time. The job records
         which parts are done, so a restarted program resumes. Each complete iteration trains
-        `epochs` more epochs. Call `optimizer.step()` at most once per batch.
+        `epochs` more epochs. Call `optimizer.step()` at most once per batch. The ranks of a process
+        group get equally many batches (docs/reference/process-groups.md#the-loader).
 
         Each iteration lists the files and checks them before its first batch. An unfinished run
         keeps the files that it started with, and a Delta table stays at the
@@ -617,7 +620,8 @@ class Job:
     def save(self, location: _check.Path | None = None) -> str:
         """Takes a checkpoint, waits until it is complete, and returns its name.
 
-        It has the rows, the dense weights, the optimizer state and the loader's position.
+        It has the rows, the dense weights, the optimizer state and the loader's position. In a
+        process group, rank 0 must make this call (docs/reference/process-groups.md#checkpoints).
 
         Args:
             location: A directory or a bucket's URI that the servers can write to. Default: the
@@ -766,6 +770,8 @@ class Job:
         started = time.monotonic()
         self._worker.require_model().step.store_resets()
         self._native.leave_rounds()
+        # The ranks of a sharded model cannot leave before it is stored.
+        self._worker.require_model().step.store_owned_state()
         self.refresh()
         while others := self._native.other_workers():
             if time.monotonic() - started > limit:

@@ -15,6 +15,8 @@ from downpour.errors import EVICTED_STATUS, EvictedError
 TERMINATED_STATUS = 128 + signal.SIGTERM
 #: The time that a callback gets to return before a SIGTERM that it has lost is sent again.
 _RESEND_DELAY_S = 0.01
+#: The longest time for which SIGTERM is deferred. Launchers kill a worker after 15 seconds.
+_DEFERRAL_MAX_S = 10.0
 
 
 def is_failure(error: BaseException | None) -> bool:
@@ -36,6 +38,8 @@ def _is_main_thread() -> bool:
 
 class _Sigterm(Enum):
     NOT_RECEIVED = auto()
+    #: The handler has left it to the end of a process group's step.
+    DEFERRED = auto()
     #: The handler has raised `SystemExit`.
     RAISED = auto()
     #: Python has ignored that exception, so a thread is about to send the signal again.
@@ -48,6 +52,7 @@ class _Hooks:
     def __init__(self) -> None:
         self.connections = 0
         self.sigterm = _Sigterm.NOT_RECEIVED
+        self.defers = False
         self._process = os.getpid()
         self._previous_excepthook = sys.excepthook
         self._previous_unraisablehook = sys.unraisablehook
@@ -92,6 +97,11 @@ class _Hooks:
             self._previous_unraisablehook(unraisable)
 
     def terminate(self, frame: FrameType | None) -> None:
+        if self.defers:
+            if self.sigterm is _Sigterm.NOT_RECEIVED:
+                self.sigterm = _Sigterm.DEFERRED
+                _thread.start_new_thread(self._limit_deferral, (threading.get_ident(),))
+            return
         while frame is not None:
             if frame.f_code is self._on_unraisable.__code__:
                 # No hook would learn of an exception that is ignored here.
@@ -100,6 +110,12 @@ class _Hooks:
             frame = frame.f_back
         self.sigterm = _Sigterm.RAISED
         raise SystemExit(TERMINATED_STATUS)
+
+    def _limit_deferral(self, thread: int) -> None:
+        time.sleep(_DEFERRAL_MAX_S)
+        if self.sigterm is _Sigterm.DEFERRED:
+            self.defers = False
+            signal.pthread_kill(thread, signal.SIGTERM)
 
     def _resend(self) -> None:
         def send(thread: int) -> None:
@@ -149,7 +165,9 @@ def remove_connection() -> None:
 
 def is_terminated() -> bool:
     """Returns whether SIGTERM has arrived. Raises its `SystemExit` if that is still due."""
-    if _hooks is None or _hooks.sigterm is _Sigterm.NOT_RECEIVED or not _hooks.is_active:
+    if _hooks is None or not _hooks.is_active:
+        return False
+    if _hooks.sigterm in (_Sigterm.NOT_RECEIVED, _Sigterm.DEFERRED):
         return False
     if _hooks.sigterm is _Sigterm.LOST:
         # The signal ends this wait. It must not arrive later, while the worker leaves its job.
@@ -161,3 +179,29 @@ def exit_if_terminated() -> None:
     """Stops a program that has caught the `SystemExit`, or a thread that did not get it."""
     if is_terminated():
         raise SystemExit(TERMINATED_STATUS)
+
+
+def start_deferring() -> None:
+    """Makes SIGTERM wait for `stop_deferring`, for a few seconds at most."""
+    if _hooks is not None:
+        _hooks.defers = True
+
+
+def is_deferred() -> bool:
+    """Returns whether a SIGTERM is waiting."""
+    return _hooks is not None and _hooks.sigterm is _Sigterm.DEFERRED
+
+
+def stop_deferring() -> None:
+    """Raises the `SystemExit` of a SIGTERM that is waiting."""
+    if _hooks is not None:
+        _hooks.defers = False
+    if is_deferred():
+        accept_stop()
+        raise SystemExit(TERMINATED_STATUS)
+
+
+def accept_stop() -> None:
+    """Notes that this process is about to exit as if after SIGTERM, which then does nothing."""
+    if _hooks is not None:
+        _hooks.sigterm = _Sigterm.RAISED

@@ -14,8 +14,8 @@ PyTorch in turn reads some private members of our subclasses, which must define 
 
 import sys
 import traceback
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
 import torch
@@ -151,6 +151,23 @@ def remove_hooks(module: nn.Module, functions: Collection[Callable[..., None]]) 
         for key, hook in list(hooks.items()):
             if getattr(hook, "hook", hook) in functions:
                 del hooks[key]
+
+
+@contextmanager
+def without_forward_hooks(model: nn.Module, package: str) -> Iterator[None]:
+    """Suspends the forward hooks that a package has registered, which keeps their handles."""
+    pairs = ((module._forward_pre_hooks, module._forward_hooks) for module in model.modules())
+    originals = [(hooks, dict(hooks)) for pair in pairs for hooks in pair]
+    for hooks, original in originals:
+        for key, hook in original.items():
+            if str(getattr(hook, "__module__", None)).startswith(package):
+                del hooks[key]
+    try:
+        yield
+    finally:
+        for hooks, original in originals:
+            hooks.clear()
+            hooks.update(original)
 
 
 def assume(condition: bool) -> None:

@@ -4,7 +4,7 @@ import hashlib
 import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from typing import Any, cast
 
@@ -68,11 +68,12 @@ def evaluate(
     """Returns the report for the data of a loader, with the model in evaluation mode."""
     model = worker.require_model()
     options = replace(plain.options, device=model.device, has_metrics=True, sampled=sampled)
-    # Rankings need all rows of a user, and other workers cannot have this one's own dense weights.
+    # Rankings need all rows of a user. Rank 0 of a process group validates alone.
     is_divisible = k is None and model.shares_dense
-    modes = [(module, module.training) for module in model.module.modules()]
-    model.module.eval()
-    try:
+    with model.running_alone(), ExitStack() as undo:
+        for module in model.module.modules():
+            undo.callback(setattr, module, "training", module.training)
+        model.module.eval()
         if sharing and is_divisible:
             loader = ScoredLoader(
                 worker, plain.source, plain.schema, replace(options, sharing=sharing)
@@ -83,9 +84,6 @@ def evaluate(
             return {}
         loader = ScoredLoader(worker, plain.source, plain.schema, options)
         return _report(model, loader, predict, outputs, k, retrieval)
-    finally:
-        for module, mode in modes:
-            module.training = mode
 
 
 @torch.no_grad()

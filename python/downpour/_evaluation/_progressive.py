@@ -37,6 +37,11 @@ class ProgressiveValidation:
     """Scores each batch of one iteration at most once."""
 
     def __init__(self, model: AttachedModel, schema: Schema, loop: Loop, has_limit: bool) -> None:
+        if has_limit and model.group is not None:
+            raise UsageError(
+                "a stream's quality limit repeats each forward pass, which one rank of a process "
+                "group cannot do; omit the limit, and pass `validation` instead"
+            )
         self._has_limit = has_limit
         self._model = model
         self._schema = schema
@@ -199,6 +204,8 @@ class ProgressiveValidation:
 
     def _trials(self, args: _Args, kwargs: _Kwargs, result: Tensor) -> Iterator[Tensor]:
         """Records another pass on demand, because the user's loop has made the first."""
+        if self._model.group is not None:
+            raise UsageError("one rank of a process group cannot repeat a forward pass")
         module = self._model.module
         with ExitStack() as undo:
             for part in module.modules():

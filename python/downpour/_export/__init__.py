@@ -237,7 +237,8 @@ def _convert(worker: Worker, given: ExportArguments) -> tuple[str, dict[str, str
             raise UsageError("`example` is required, because no loader has trained this model")
         example = model.as_input(model.batch)
     try:
-        network, notes = _graph.build(model, example, predict, outputs)
+        with model.running_alone():
+            network, notes = _graph.build(model, example, predict, outputs)
     except Exception as error:
         if is_requested or model.exported or isinstance(error, (DownpourError, ImportError)):
             raise
@@ -253,20 +254,12 @@ def _convert(worker: Worker, given: ExportArguments) -> tuple[str, dict[str, str
 
 def _store(worker: Worker, network: str) -> None:
     """Stores the network with the job, or else removes an earlier one, which would be outdated."""
-    model = worker.require_model()
-    cause = None
-    local = [*model.module.parameters(), *model.module.buffers()] if not model.shares_dense else []
-    if any(id(tensor) not in model.table_of and tensor.numel() for tensor in local):
-        cause = "its dense weights are not on the servers"
     try:
-        worker.session.native.store_graph(None if cause else network)
+        worker.session.native.store_graph(network)
     except DownpourError as error:
-        cause = str(error)
         worker.session.native.withdraw_graph()
-    if cause:
         _log.warning(
             "the network is not stored with the job, because %s; only job.export can export the "
-            "model, and `downpour-serve --follow` needs --model and updates only the weights that "
-            "are on the servers",
-            cause,
+            "model, and `downpour-serve --follow` needs --model",
+            error,
         )

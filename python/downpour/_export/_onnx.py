@@ -33,7 +33,7 @@ from downpour._export._integers import replace_comparisons
 from downpour._export._lengths import Lengths
 from downpour._export._lookups import Lookup, is_padding, result_of
 from downpour._export._modes import Portable, replacing, widen
-from downpour._training import _exact
+from downpour._training import _exact, _wrappers
 from downpour._training._model import AttachedModel
 from downpour._training._variables import ExactBuffer, Variable
 from downpour.data._batch import Bags, Batch, SparseFeatures
@@ -151,11 +151,11 @@ class Dense(torch.nn.Module):
         self, attached: AttachedModel, example: object, predict: Callable[..., object] | None
     ) -> None:
         super().__init__()
-        model = _torch_private.uncompiled(attached.module)
-        self.model = model.module if isinstance(model, _DDP) else model
+        self.model = _wrappers.unwrapped(attached.module)
         self.training = False
-        exact = [buffer for buffer in attached.mirror.exact_buffers if type(buffer) is ExactBuffer]
-        variables = [*attached.mirror.variables, *exact]
+        mirror = attached.stored_mirror
+        exact = [buffer for buffer in mirror.exact_buffers if type(buffer) is ExactBuffer]
+        variables = [*mirror.variables, *exact]
         self.variables = {variable.name: variable for variable in variables}
         # In a list, a module does not become a part of this one.
         self._predict = [self.model if predict is None else predict]
@@ -588,7 +588,6 @@ class Dense(torch.nn.Module):
         return (*computed, *(output.float() for output in outputs.values()))
 
 
-_DDP = torch.nn.parallel.DistributedDataParallel
 #: Arguments that are the same for all samples, and become constants.
 _SETTING = (type(None), int, float, str)
 

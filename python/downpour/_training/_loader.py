@@ -5,15 +5,20 @@ import logging
 import math
 import sys
 from collections.abc import Callable, Generator, Mapping
+from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import Any, NoReturn, Protocol, TypedDict
+from typing import Any, NoReturn, Protocol, TypedDict, cast
 
 import torch
 from tqdm.auto import tqdm
 
 from downpour import _native
 from downpour._base import _check, _environment, _torch_private
+from downpour._base._device import Upload
+from downpour._training import _dispatch
+from downpour._training._dispatch import Leader
+from downpour._training._group_owner import GroupOwner
 from downpour._training._look_ahead import Events, Postponed, batches_of
 from downpour._training._model import AttachedModel
 from downpour._training._session import Loop
@@ -356,6 +361,8 @@ class Loader:
         Raises:
             UsageError: The loader is not iterating over a stream.
         """
+        if self._worker.require_model().group is not None:
+            raise UsageError("reject_batch would leave the other ranks of a process group waiting")
         if self._loop is None or self._progressive is None:
             raise UsageError("reject_batch applies only to the current batch of a Stream")
         self._worker.require_model().step.abandon()
@@ -364,7 +371,7 @@ class Loader:
     def __reduce__(self) -> NoReturn:
         raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
 
-    def _start(self, model: AttachedModel) -> Loop:
+    def _check_model(self, model: AttachedModel) -> None:
         for feature in self.schema.features:
             if feature.table not in model.tables:
                 raise ValueError(
@@ -376,13 +383,20 @@ class Loader:
         if self.train:
             if not model.trains:
                 raise ValueError("train must be False, unless job.optimizer() was called first")
-            if _environment.group_size() > 1 and not model.shares_dense:
-                raise ValueError(
-                    "job.loader gives workers different numbers of batches, which deadlocks "
-                    "DistributedDataParallel; use a DataLoader with a DistributedSampler, or "
-                    "pass the model without its wrapper"
-                )
-        loop = model.step.start_loop(self._open, self.train)
+            if model.group is not None and self._look_ahead:
+                raise UsageError("look_ahead must be 0 in a process group; fetch no batch ahead")
+
+    def _start(self, model: AttachedModel, leader: Leader | None) -> Loop:
+        self._check_model(model)
+        options = self.options
+        if leader is not None:
+            # The rows of a part are pulled when the model asks for them, so nothing overlaps.
+            size = leader.ranks * options.train_options.batch_size
+            for_all = replace(options.train_options, batch_size=size, pipeline_depth=1)
+            options = replace(options, train_options=for_all)
+            # The start of a loop may take a checkpoint.
+            model.step.store_owned_state()
+        loop = model.step.start_loop(partial(self._open, options), self.train)
         if self.train:
             self.options = replace(self.options, first_epoch=None)
             self._worker.training_source = self.source
@@ -390,7 +404,7 @@ class Loader:
             _signature.adopt(model.native, model.module)
         return loop
 
-    def _open(self, job: _native.Job) -> _native.Loop:
+    def _open(self, options: LoaderOptions, job: _native.Job) -> _native.Loop:
         source = self.source
         self.is_left_behind = False
         if isinstance(source, Stream):
@@ -406,18 +420,65 @@ class Loader:
                 paths = self._worker.validation_data.setdefault(source.paths, paths)
             job.open_paths(paths, self.schema.native)
         self.schema = Schema(self.schema.native.with_list_lengths(paths))
-        loop = _native.Loop(job, paths, self.schema.native, asdict(self.options), self._look_ahead)
+        loop = _native.Loop(job, paths, self.schema.native, asdict(options), self._look_ahead)
         self._versions = paths.versions()
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
-        return batches_of(self._events())
+        return batches_of(self._events_of_rank())
 
-    def _events(self) -> Events:
+    def _events_of_rank(self) -> Events:
+        model = self._worker.require_model()
+        group = model.group
+        if group is None or not self.train:
+            yield from self._events(None)
+        elif group.is_leader:
+            leader = Leader(group, self._session)
+            with leader.forwarding_errors():
+                yield from self._events(leader)
+        else:
+            yield from self._follow(model, group)
+
+    def _follow(self, model: AttachedModel, group: GroupOwner) -> Events:
+        """Yields this rank's parts of the batches that rank 0 reads."""
+        self._session.close_loop()
+        with closing(_dispatch.follow(group)) as messages:
+            for message in messages:
+                if isinstance(message, _dispatch.Start):
+                    self.schema = Schema(message.schema)
+                    self._check_model(model)
+                    self._worker.training_source = self.source
+                    model.loader_device = self.options.device
+                    longest = 0
+                elif isinstance(message, _dispatch.Part):
+                    columns = message.columns()
+                    batch = self._batch(columns, message.number, message)
+                    if columns.size > longest:
+                        model.batch = example_batch(self.schema, columns)
+                        longest = columns.size
+                    if self.options.device is not None:
+                        upload = Upload()
+                        move_floats(batch, self.options.device, upload)
+                        upload.send()
+                    yield batch
+                else:
+                    self.best = cast("BestScore | None", message.best)
+                    self.stopped_early = message.stopped_early
+                    model.step.end_loop(message)
+
+    def _batch(self, columns: _native.Columns, number: int, part: _dispatch.Part | None) -> Batch:
+        batch = Batch(self.schema, columns, number)
+        if part is not None and part.order is not None:
+            batch.order = part.order
+        if self.train and batch.weights is not None:
+            batch.loss_weights = self._session.loss_weights(batch.weights)
+        return batch
+
+    def _events(self, leader: Leader | None) -> Events:
         trains = self.train
         model = self._worker.require_model()
         step = model.step
-        loop = self._loop = self._start(model)
+        loop = self._loop = self._start(model, leader)
         smallest = 1
         if trains and any(map(_torch_private.is_batch_norm, model.module.modules())):
             smallest = min(2, self.options.train_options.batch_size)
@@ -438,13 +499,18 @@ class Loader:
         warns_of_skip = isinstance(self.source, Stream)
         if self._new_scorer is not None:
             self._progressive = self._new_scorer(model, self.schema, loop)
+        on_wait = None if leader is None else leader.on_wait
         try:
+            if leader is not None:
+                leader.send(_dispatch.Start(self.schema.spec))
             # The previous iteration may have stopped after its last batch, without seeing the end.
             starts_over = trains and loop.native.is_continuation()
-            while not isinstance(event := step.receive(loop), _native.LoopEnd):
+            while not isinstance(event := step.receive(loop, on_wait), _native.LoopEnd):
                 if isinstance(event, _native.ValidationDue):
                     if event.held:
                         yield Postponed(step, event.held)
+                    if leader is not None:
+                        leader.announce_validation()
                     self._validate(model, loop, event)
                     continue
                 columns = event.columns
@@ -463,9 +529,9 @@ class Loader:
                     loop.native.withhold_batch()
                     continue
                 starts_over = False
-                batch = Batch(self.schema, columns, event.number)
-                if trains and batch.weights is not None:
-                    batch.loss_weights = self._session.loss_weights(batch.weights)
+                part = None if leader is None else leader.divide(event, smallest)
+                columns = columns if part is None else part.columns()
+                batch = self._batch(columns, event.number, part)
                 if self._progressive is not None:
                     self._progressive.expect(batch, columns, event)
                 if trains and size > longest:
@@ -486,9 +552,13 @@ class Loader:
             self._progressive = None
             loop.close()
         if end.is_stalled or (starts_over and not end.is_skipped):
-            yield from self._events()
+            yield from self._events(leader)
         elif trains:
-            self._finish(end, model)
+            self._finish(end)
+            if leader is not None:
+                outcome = (end.has_best_model, end.is_step_void)
+                leader.send(_dispatch.End(self.best, self.stopped_early, *outcome))
+            step.end_loop(end)
             if end.timing is not None:
                 summary = f"job {self._session.name!r}: {end.timing.text}"
                 _log.info("%s", summary)
@@ -503,7 +573,8 @@ class Loader:
         model.step.store_owned_state()
         self._worker.validation_data = self._validation_data
         try:
-            metrics = self._evaluate(None if due.id is None else {role: due.id})
+            with model.running_alone():
+                metrics = self._evaluate(None if due.id is None else {role: due.id})
         finally:
             self._worker.validation_data = None
         if due.is_assistant:
@@ -514,7 +585,7 @@ class Loader:
         self.on_validated(metrics)
         loop.native.validated(json.dumps(_plain(metrics)))
 
-    def _finish(self, end: _native.LoopEnd, model: AttachedModel) -> None:
+    def _finish(self, end: _native.LoopEnd) -> None:
         self.best = None if end.best is None else _best_score(end.best)
         self.timing = None if end.timing is None else _timing(end.timing)
         self.stopped_early = end.has_stopped_early
@@ -543,7 +614,6 @@ class Loader:
             )
         else:
             self._session.saves.note_end_of_data(is_finisher=end.has_finished_the_job)
-        model.step.end_loop(end)
 
 
 class ScoredLoader(Loader):

@@ -116,8 +116,8 @@ class Mirror:
         for prefix, module in root.named_modules():
             if isinstance(module, nn.parallel.DistributedDataParallel):
                 raise ValueError(
-                    "a DistributedDataParallel model synchronizes its dense weights itself; pass "
-                    "an optimizer for them, as in dense=torch.optim.Adam(model.parameters())"
+                    "DistributedDataParallel synchronizes dense weights itself; wrap the whole "
+                    "model in it, and pass an optimizer such as torch.optim.Adam(...) as `dense`"
                 )
             tensors = [
                 *module.named_parameters(prefix, False),

@@ -3,7 +3,7 @@
 import warnings
 import weakref
 from collections.abc import Callable, Container, Mapping, MutableMapping, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import NamedTuple
 
@@ -16,7 +16,8 @@ from downpour import _native
 from downpour._base import _check, _torch_private
 from downpour._base._device import floats
 from downpour._base._environment import group_size
-from downpour._training import _network
+from downpour._training import _network, _wrappers
+from downpour._training._group_owner import GroupOwner
 from downpour._training._guard import checking_optimizers
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Mirror
@@ -39,6 +40,7 @@ from downpour.nn._rows import (
     InitialRows,
     RowIds,
     TableRows,
+    noticing_clipping,
     track,
     warn_of_initialization,
 )
@@ -119,6 +121,17 @@ class AttachedModel:
         self._before_loading: list[tuple[nn.Module, dict[str, nn.Parameter]]] = []
         self._hooks: ExitStack | None = None
         self._whole_tables = WholeTables(session)
+        sharded = _wrappers.sharded_modules(module)
+        if sharded and self.shares_dense:
+            raise UsageError(
+                "fully_shard synchronizes the model's dense weights itself; pass an optimizer for "
+                "them, as in dense=torch.optim.Adam(model.parameters())"
+            )
+        for child in sharded:
+            # A forward pass may have left whole parameters in place of the shards.
+            child.reshard()
+        #: DistributedDataParallel waits for every parameter's gradient. FSDP rejects an empty one.
+        self._needs_empty_gradients = not (self.shares_dense or sharded)
         self._find_tables()
         self._item_sets = [child for child in module.modules() if isinstance(child, ItemSet)]
         self.items = self._share_items()
@@ -128,9 +141,7 @@ class AttachedModel:
             owns_weights = ownership is Ownership.WORKERS
             self.mirror.add_tensors(module, self.table_of, stored, merge_rules, owns_weights)
         elif merge_rules:
-            raise UsageError(
-                "buffers: DistributedDataParallel merges the buffers itself; omit this"
-            )
+            raise UsageError("buffers: a process group stores the buffers of rank 0; omit this")
         self.step = Step(self.session, self.mirror, self.embeddings, self.tables, self.items)
         if not self.tables and not self.mirror.parameters:
             raise ValueError("model has no downpour.nn module and no dense weights to share")
@@ -140,11 +151,25 @@ class AttachedModel:
         """Whether the steps keep the dense weights and buffers equal to those on the servers."""
         return self.ownership is not Ownership.GROUP
 
+    @property
+    def group(self) -> GroupOwner | None:
+        """This rank's part in the process group that trains the model, if there is one."""
+        return self.step.owner if isinstance(self.step.owner, GroupOwner) else None
+
+    @property
+    def stored_mirror(self) -> Mirror:
+        """The dense tensors that the job stores, whether or not they travel with the steps."""
+        return self.mirror if self.group is None else self.group.mirror
+
+    def running_alone(self) -> AbstractContextManager[None]:
+        """Lets this process run the model during a `with` block, without any other rank."""
+        return nullcontext() if self.group is None else self.group.running_alone()
+
     def dense_paths(self) -> dict[int, str]:
         """Returns the name of each dense parameter, by its `id`."""
         return {
             id(parameter): _torch_private.uncompiled_path(path)
-            for path, parameter in self.module.named_parameters()
+            for path, parameter in _wrappers.unwrapped(self.module).named_parameters()
             if id(parameter) not in self.table_of
         }
 
@@ -176,7 +201,7 @@ class AttachedModel:
                 if self.trains and module.row_source is None and _was_initialized(own):
                     warn_of_initialization(table.name)
                 # The user's own optimizer must not see the rows, so they get another parameter.
-                shown = own if self.shares_dense else nn.Parameter(own.data, own.requires_grad)
+                shown = own if self.shares_dense else _stand_in(own)
                 new = TableRows(table, shown, is_in_model=self.shares_dense)
                 rows = self.tables.setdefault(table.name, new)
                 if (rows.table, rows.parameter.requires_grad) != (table, own.requires_grad):
@@ -206,7 +231,11 @@ class AttachedModel:
         """Defines the variables, or finds them without `rule_of`, and loads the dense values."""
         if rule_of is None:
             self._require_norm_limits()
-        dense, exact = self.mirror.define(rule_of)
+        if self.group is None:
+            self.session.leave_group()
+            dense, exact = self.mirror.define(rule_of)
+        else:
+            dense, exact = self.group.define()
         uploads = {name: (rows.keys, floats(rows.values)) for name, rows in self._uploads().items()}
         tables = [
             (rows.table.layout, rule_of(rows) if rule_of else None, uploads.get(name))
@@ -275,9 +304,12 @@ class AttachedModel:
             tables = [self.tables[request.table] for request in group]
             rows = values.view(-1, tables[0].table.dim).to(module.first_parameter).detach()
             if records and any(table.parameter.requires_grad for table in tables):
-                track(rows, tables, keys, counts, partial(self.step.note_backward, group))
-                if not self.shares_dense:
-                    # DistributedDataParallel waits for a gradient of every registered parameter.
+                if self.step.pushes_rows():
+                    track(rows, tables, keys, counts, partial(self.step.note_backward, group))
+                else:
+                    # The backward passes of all ranks must take the same course.
+                    rows.requires_grad_()
+                if self._needs_empty_gradients:
                     empty = [
                         parameter
                         for parameter in module.parameters()
@@ -355,6 +387,9 @@ class AttachedModel:
         for rows in self.tables.values():
             if rows.parameter.requires_grad:
                 hooks.enter_context(rows.parameter.register_hook(_reject_direct_use))
+        for parameter in () if self.shares_dense else self._table_parameters:
+            rows = self.table_of[id(parameter)]
+            hooks.enter_context(noticing_clipping(parameter, rows))
         root = self.root
         resettable = [buffer for buffer in self.mirror.merged_buffers if buffer.rule != "last"]
         # A step may call only parts of the model, as a Lightning module's often does.
@@ -553,6 +588,13 @@ def remove_copied_hooks(module: nn.Module) -> None:
     """Removes the hooks that a copy of an attached model has taken along."""
     hooks = (_before_load, _after_load, _before_forward, _choose_weights, _make_exact)
     _torch_private.remove_hooks(module, hooks)
+
+
+def _stand_in(parameter: Tensor) -> nn.Parameter:
+    """Returns a plain parameter without rows, like the one of an embedding module."""
+    device = _wrappers.local(parameter).device
+    empty = torch.empty(parameter.shape, dtype=parameter.dtype, device=device)
+    return nn.Parameter(empty, parameter.requires_grad)
 
 
 def _was_initialized(parameter: Tensor) -> bool:

@@ -16,6 +16,7 @@ from torch import nn
 
 from downpour import _native
 from downpour._base import _torch_private
+from downpour._training import _wrappers
 
 _log = logging.getLogger("downpour")
 
@@ -50,7 +51,7 @@ def withdraw_if_changed(job: _native.Job, own: str) -> None:
 
 
 def _describe(module: nn.Module) -> str:
-    kind: type = type(module)
+    kind = _wrappers.original_class(module)
     if kind.__module__.startswith(("torch.nn.parallel", "torch.nn.modules.dropout")):
         return ""
     code, used = _code(kind)

@@ -13,8 +13,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from downpour._base import _check, _torch_private
 from downpour._base._environment import group_size
 from downpour._base._malloc import keep_freed_memory
-from downpour._training import _dense_optimizers, _network
+from downpour._training import _dense_optimizers, _network, _wrappers
 from downpour._training._dense_optimizers import DenseOptimizers
+from downpour._training._group_owner import GroupOwner
 from downpour._training._groups import (
     DenseSource,
     Member,
@@ -25,6 +26,7 @@ from downpour._training._groups import (
 )
 from downpour._training._model import AttachedModel
 from downpour._training._owner import AsynchronousOwner, DenseOwner, Ownership
+from downpour._training._process_group import Point
 from downpour._training._scheduler import Scheduling
 from downpour._training._variables import Definition
 from downpour.errors import UsageError
@@ -112,8 +114,7 @@ class Optimizer(torch.optim.Optimizer):
                 rules.update(zip(part.members, part.definitions(part.rule), strict=True))
         model.attach(rules.__getitem__, skip_nonfinite)
         # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
-        has_all_reduce = group_size() > 0 and not model.shares_dense
-        model.native.set_lockstep(has_all_reduce or model.session.is_lockstep)
+        model.native.set_lockstep(model.group is not None or model.session.is_lockstep)
         self._send_rates(force=True)
 
     def _send_rules(self) -> None:
@@ -250,8 +251,8 @@ class Optimizer(torch.optim.Optimizer):
 
         This is `torch.nn.utils.clip_grad_norm_` for rows and dense weights together, whoever owns
         those. In "sync" mode, it waits for the other workers and uses the norm of their averaged
-        gradient, as `DistributedDataParallel` would. Each worker must then call it. With a
-        `GradScaler`, call `unscale_` first.
+        gradient, as `DistributedDataParallel` would. Each worker must then call it, as must every
+        rank of a process group. With a `GradScaler`, call `unscale_` first.
 
         Args:
             max_norm: The largest norm that is left unchanged.
@@ -261,8 +262,8 @@ class Optimizer(torch.optim.Optimizer):
             The norm before clipping, as a scalar. It is not finite if any worker's gradient is not.
 
         Raises:
-            UsageError: Several processes have dense weights of their own, and the mode is not
-                "sync". They would scale those by different factors.
+            UsageError: Several processes would scale `others` by different factors, because there
+                is no round in which they could agree.
             ClusterTimeoutError: A worker has not come within the job's `round_timeout`.
 
         Examples:
@@ -280,29 +281,39 @@ class Optimizer(torch.optim.Optimizer):
         model = self._model
         served = (group["params"] for group in self.param_groups[: len(self._groups)])
         shared_ids = {id(param) for params in served for param in params}
-        parameters = {id(param): param for param in (*model.module.parameters(), *others)}
+        # FSDP may have left other parameters in the model than those that have the gradients.
+        candidates = (*model.module.parameters(), *self.parameters(), *others)
+        parameters = {id(param): param for param in candidates}
         unshared = [param for key, param in parameters.items() if key not in shared_ids]
         own = [param.grad for param in unshared if param.grad is not None]
-        owned_ids = {id(weight.tensor) for weight in model.mirror.owned_weights}
-        has_replicas = any(
-            param.grad is not None and id(param) not in owned_ids for param in unshared
-        )
-        if has_replicas and group_size() > 1 and model.native.consistency() != "sync":
-            raise UsageError(
-                "clip_grad_norm_ would scale each process's dense weights by another factor, "
-                'because their rows differ; pass consistency="sync" to cluster.job()'
-            )
-        gradients = [*model.step.gradients(), *own]
+        pushed = model.step.gradients()
+        gradients = [*pushed, *own]
         averaged = model.step.averaged_norm()
-        norm = nn.utils.get_total_norm(gradients if averaged is None else own)
-        if averaged is not None:
-            norm = norm.float().hypot(torch.tensor(averaged, device=norm.device))
+        if model.group is not None:
+            norm = model.group.total_norm(pushed, averaged, own)
+        elif averaged is None:
+            self._require_no_replicas(unshared)
+            norm = nn.utils.get_total_norm(gradients)
+        else:
+            norm = nn.utils.get_total_norm(own).float()
+            norm = norm.hypot(torch.tensor(averaged, device=norm.device))
         # Finite gradients must stay so, because a gradient scaler has already looked at them.
         factor = (max_norm / (norm + 1e-6)).clamp(max=1.0).nan_to_num(0.0)
         with torch.no_grad():
             for gradient in gradients:
-                gradient.mul_(factor.to(gradient.device))
+                values = _wrappers.local(gradient)
+                values.mul_(factor.to(values.device))
         return norm
+
+    def _require_no_replicas(self, parameters: Iterable[Tensor]) -> None:
+        """Fails if another process may have a copy of a parameter that is clipped here."""
+        owned = {id(weight.tensor) for weight in self._model.mirror.owned_weights}
+        others = (param for param in parameters if id(param) not in owned)
+        if group_size() > 1 and any(param.grad is not None for param in others):
+            raise UsageError(
+                "clip_grad_norm_ would scale each process's `others` by another factor, because "
+                'their rows differ; pass consistency="sync" to cluster.job()'
+            )
 
     @torch.compiler.disable
     def step(
@@ -350,15 +361,17 @@ class Optimizer(torch.optim.Optimizer):
             loss = _check.number("loss", loss)
         model = self._model
         model.step.require_job()
-        if getattr(self, "found_inf", False):
+        if self._has_overflowed():
             model.step.skip_overflow()
             return result
         if (scale := getattr(self, "grad_scale", None)) is not None:
             for scaled in (param.grad for param in self.parameters() if param.grad is not None):
                 scaled.div_(scale.to(scaled.device))
+        if model.group is not None and model.group.is_counted_by_leader:
+            samples = 0
         if samples is None:
             self._require_known_samples()
-        self._scheduling.before_step(self)
+        self._scheduling.before_step(self, self._progress)
         self._send_rules()
         self._send_rates()
         for group in self._groups:
@@ -372,6 +385,23 @@ class Optimizer(torch.optim.Optimizer):
             _torch_private.note_overflow()
         return result
 
+    def _has_overflowed(self) -> bool:
+        """Returns whether a gradient scaler has found an overflow, on any rank of a group."""
+        found = getattr(self, "found_inf", None)
+        group = self._model.group
+        if found is None or group is None:
+            return bool(found)
+        has_overflowed = bool(group.maximum(Point.SCALE, bool(found)))
+        if has_overflowed:
+            _torch_private.note_overflow()
+        return has_overflowed
+
+    def _progress(self) -> int:
+        """Returns the job's progress. The ranks of a group must derive the same rates from it."""
+        progress = self._model.native.progress()
+        group = self._model.group
+        return progress if group is None else int(group.maximum(Point.SCHEDULE, progress))
+
     def __reduce__(self) -> NoReturn:
         raise TypeError("a downpour.Optimizer cannot be pickled or copied; save its state_dict()")
 
@@ -383,5 +413,7 @@ def _new_owner(model: AttachedModel, dense: DenseSource) -> DenseOwner:
         raise TypeError("dense is a result of job.optimizer(); pass an optimizer of torch.optim")
     optimizers = DenseOptimizers(given, paths, model.table_of)
     if model.ownership is Ownership.GROUP:
-        return DenseOwner(model.session, optimizers, paths)
+        group = GroupOwner(model.session, optimizers, paths, model.module, model.table_of)
+        model.step.pushes_rows = group.pushes_rows
+        return group
     return AsynchronousOwner(model.session, optimizers, paths, model.mirror)

@@ -10,7 +10,8 @@ import torch
 from torch import nn
 
 from downpour._base._device import Download, Floats
-from downpour._training import _packing
+from downpour._base._environment import group_size
+from downpour._training import _packing, _wrappers
 from downpour._training._dense_optimizers import DenseOptimizers, Paths, State
 from downpour._training._mirror import Mirror
 from downpour._training._session import Session
@@ -36,13 +37,16 @@ class Ownership(Enum):
 
 def ownership_of(module: nn.Module) -> Ownership:
     """Returns the owner of a model whose dense weights have an optimizer of PyTorch."""
-    wrapper = nn.parallel.DistributedDataParallel
-    is_wrapped = any(isinstance(child, wrapper) for child in module.modules())
-    return Ownership.GROUP if is_wrapped else Ownership.WORKERS
+    is_wrapped = _wrappers.replicator(module) is not None or _wrappers.sharded_modules(module)
+    # A program may wrap its model later. If it never does, the first step fails.
+    return Ownership.GROUP if is_wrapped or group_size() > 1 else Ownership.WORKERS
 
 
 class DenseOwner:
     """Steps the optimizers of the dense weights. `Step` calls the methods, in their order here."""
+
+    #: Whether the methods may wait for other processes, which must then call them too.
+    is_collective = False
 
     def __init__(self, session: Session, optimizers: DenseOptimizers, paths: Paths) -> None:
         self._session = session
@@ -124,6 +128,12 @@ class AsynchronousOwner(DenseOwner):
         self._is_assigned = transfer.add({weight: weight.is_assigned() for weight in weights})
 
     def agree(self, is_finite: bool) -> bool:
+        if group_size() > 1 and not self._session.is_lockstep:
+            # Each rank would push the difference that their common gradient has made.
+            raise UsageError(
+                "torch.distributed has got a process group since job.optimizer() was called; call "
+                "init_process_group() first"
+            )
         if not (self._has_checked_workers and all(weight.is_alone for weight in self._is_assigned)):
             self._require_asynchrony()
             self._has_checked_workers = True

@@ -19,6 +19,8 @@ class Saves:
         self._has_changes = False
         #: Whether another worker has finished the data since this one's last update.
         self._is_left_to_others = False
+        #: Whether this process is a rank of a process group, whose rank 0 saves for all.
+        self.is_left_to_leader = False
         self._by_version: dict[int | None, Checkpoint] = {}
         self._locations: dict[str, str] = {}
 
@@ -53,6 +55,8 @@ class Saves:
         self._has_changes = False
 
     def is_due_at_close(self, other_workers: Callable[[], list[str]]) -> bool:
+        if self.is_left_to_leader:
+            return False
         return self._has_changes and not (self._is_left_to_others and other_workers())
 
     def is_due_for(self, stamp: Stamp, location: str) -> bool:

@@ -2,6 +2,7 @@
 
 import copy
 import logging
+from collections.abc import Callable
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -125,9 +126,9 @@ class Scheduling:
         if self._follower is not None:
             self._follower.rewind()
 
-    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+    def before_step(self, optimizer: torch.optim.Optimizer, progress: Callable[[], int]) -> None:
         if self._follower is not None:
-            self._follower.move_to(self._session.native.progress())
+            self._follower.move_to(progress())
         # Every scheduler that counts steps leaves this key in the groups.
         elif self._is_checking and "initial_lr" in optimizer.param_groups[0]:
             self._check_steps()

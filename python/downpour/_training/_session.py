@@ -2,7 +2,7 @@
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 
 import torch
@@ -40,12 +40,18 @@ class Loop:
             raise ClosedError("the loop was interrupted by a signal; iterate over its data again")
         return self._handle
 
-    def receive(self, computation: Computation) -> Event:
-        """Reports what the model has done since the last event, and waits for the next one."""
+    def receive(self, computation: Computation, on_wait: Callable[[], None] | None = None) -> Event:
+        """Reports what the model has done since the last event, and waits for the next one.
+
+        Args:
+            on_wait: Runs many times a second while there is no event.
+        """
         _signals.exit_if_terminated()
         try:
             with record_function("downpour::wait"):
-                return self.native.receive(computation)
+                if on_wait is None:
+                    return self.native.receive(computation)
+                return self.native.receive_polling(computation, on_wait)
         except DownpourError:
             raise
         except BaseException:
@@ -133,6 +139,15 @@ class Session:
     def enter_lockstep(self) -> None:
         self.is_lockstep = True
         self.native.set_lockstep(True)
+
+    def join_group(self, is_leader: bool) -> _native.Group:
+        """Makes this worker a rank of a process group, whose steps carry no dense variables."""
+        self.saves.is_left_to_leader = not is_leader
+        return _native.Group(self.native)
+
+    def leave_group(self) -> None:
+        self.saves.is_left_to_leader = False
+        _native.Group.leave(self.native)
 
     def train_with(self, native: _native.Loop) -> Loop:
         """Makes a new loop the job's one training loop."""

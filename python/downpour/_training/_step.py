@@ -10,6 +10,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -19,7 +20,6 @@ from torch.profiler import record_function
 
 from downpour import _native
 from downpour._base._device import Download, Floats, Upload
-from downpour._base._environment import group_size
 from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Mirror
@@ -33,6 +33,16 @@ from downpour.nn._rows import EmbeddingModule, TableRows
 #: The interval in steps at which the largest buffers are compared.
 _COMPARE_ALL_STEPS = 100
 _LASTING_FREEZE_STEPS = 20
+
+
+class Outcome(Protocol):
+    """What a step needs to know of a `_native.LoopEnd`."""
+
+    @property
+    def has_best_model(self) -> bool: ...
+
+    @property
+    def is_step_void(self) -> bool: ...
 
 
 class State(Enum):
@@ -71,6 +81,8 @@ class Step:
         self.pushes = 0
         #: Updates the dense weights, unless the servers do.
         self.owner: DenseOwner | None = None
+        #: Returns whether the rows of the current batch get gradients.
+        self.pushes_rows: Callable[[], bool] = lambda: True
         self._has_checked_clipping = False
         #: Runs before a loop starts, which resets the optimizer state of a rule that has changed.
         self.before_training: Callable[[], None] = lambda: None
@@ -204,12 +216,12 @@ class Step:
         loop.cleanup.callback(self.drop_batch_rows)
         return loop
 
-    def receive(self, loop: Loop) -> Event:
+    def receive(self, loop: Loop, on_wait: Callable[[], None] | None = None) -> Event:
         """Drops the rows of the last batch, and waits for the loop's next event."""
         self.drop_batch_rows()
         # An evaluation may run in the middle of a training step.
         trains = self._session.is_training_with(loop)
-        return loop.receive(self._passes.take() if trains else Computation())
+        return loop.receive(self._passes.take() if trains else Computation(), on_wait)
 
     def load(
         self,
@@ -242,7 +254,7 @@ class Step:
         """Tells the engine that the program gets an earlier batch again, after a loop's end."""
         self._is_void = self.require_job().repeat_batch()
 
-    def end_loop(self, end: _native.LoopEnd | None) -> None:
+    def end_loop(self, end: Outcome | None) -> None:
         """Loads the final dense weights of a training loop. `end` is `None` after a `break`."""
         self._step_values = {}
         self._forget_items()
@@ -255,7 +267,9 @@ class Step:
         # The statistics of accumulated batches belong to a step that may follow the loop.
         is_finite = (buffer.tensor.isfinite().all() for buffer in self._mirror.buffers)
         self.refresh(keep_buffers=self.has_gradients and not has_best_model and all(is_finite))
-        self.store_owned_state()
+        # An exception ends a loop as a `break` does, and the other ranks would never come.
+        if end is not None or not (self.owner and self.owner.is_collective):
+            self.store_owned_state()
 
     def leave_loop(self, loop: Loop) -> None:
         """Ends a loop after a `break`. No further batch will bring the last step's weights."""
@@ -392,7 +406,11 @@ class Step:
             has_finite_rows = all(np.isfinite(values).all() for values in gradients.values())
             is_finite = has_finite_rows and math.isfinite(self._last_loss or 0)
             with record_function("downpour::dense_step"):
-                self.owner.step(self.owner.agree(is_finite))
+                applies = self.owner.agree(is_finite)
+                self.owner.step(applies)
+            if self.owner.is_collective and is_finite and not applies:
+                # The engine then rejects the step as it does on the rank that is at fault.
+                self._last_loss = math.nan
             updates += self.owner.changes()
         self._passes.note_step()
         # The step is over even if its push fails.
@@ -461,8 +479,14 @@ class Step:
         if self._has_checked_clipping or not is_clipped or self.pushes < 2:
             return
         self._has_checked_clipping = True
-        has_replicas = group_size() > 1 and not self._mirror.parameters
-        if has_replicas or (native.consistency() == "sync" and native.other_workers()):
+        if self.owner is not None and self.owner.is_collective:
+            warnings.warn(
+                "torch.nn.utils cannot clip the rows of all ranks together with the dense weights; "
+                "call optimizer.clip_grad_norm_(max_norm) instead",
+                RuntimeWarning,
+                stacklevel=3,
+            )
+        elif native.consistency() == "sync" and native.other_workers():
             warnings.warn(
                 "torch.nn.utils has clipped this worker's gradient before it was averaged, which "
                 "DistributedDataParallel would do afterward; for its result, call "
@@ -476,7 +500,7 @@ class Step:
         missing = [rows for rows in trainable if rows.gradient is None]
         if len(missing) < len(trainable):
             missing = [rows for rows in missing if rows.expects_gradient]
-        if missing:
+        if missing and self.pushes_rows():
             warnings.warn(
                 f"the rows of {', '.join(repr(rows.table.name) for rows in missing)} got no "
                 "gradient in this step and are not trained; check that the model is in training "

@@ -84,13 +84,13 @@ class TrainerSupport:
         """Checks that the job's optimizer works without `DistributedDataParallel`.
 
         Raises:
-            UsageError: There are several processes, and the model has a wrapper of its own.
+            UsageError: There are several processes, and they own the dense weights together.
         """
         model = self._worker.model
         if self.is_distributed and model is not None and not model.shares_dense:
             raise UsageError(
-                "each worker would train dense weights of its own, because this "
-                "adapter does not use DistributedDataParallel; pass a dense rule to job.optimizer()"
+                "an optimizer in `dense` needs DistributedDataParallel in a process group, which "
+                "this adapter does not use; pass a rule of downpour.optim as `dense`"
             )
 
     def check_data(self, data: object) -> None:

@@ -34,6 +34,7 @@ class Worker:
         #: The number of this worker's shared evaluations of each version of the model.
         self.shared_evaluations: Counter[int | None] = Counter()
         self._model: AttachedModel | None = None
+        self._has_recovered = False
 
     @property
     def model(self) -> AttachedModel | None:
@@ -94,6 +95,34 @@ class Worker:
             self.model.reattach()
         else:
             self.set_model(None)
+
+    def recover(self) -> None:
+        """Returns the job to its last checkpoint if a process group has lost its dense weights."""
+        # Later on, the group that holds them may be this worker's own.
+        if self._has_recovered or not self.session.is_worker:
+            return
+        if (found := _native.Group.recovery_checkpoint(self.session.native)) is not None:
+            checkpoint = Checkpoint(*found)
+            _log.warning(
+                "a process group has trained job %r without storing its dense weights, so the job "
+                "returns to checkpoint %s",
+                self.session.name,
+                checkpoint.name,
+            )
+            self.restore(checkpoint, keeps_model=False)
+        self._has_recovered = True
+
+    def warn_of_stale_weights(self) -> None:
+        try:
+            if _native.Group.recovery_checkpoint(self.session.native) is None:
+                return
+        except UsageError:
+            pass
+        _log.warning(
+            "the dense weights of job %r are older than its rows, because a process group stores "
+            "them only for checkpoints; for a whole model, pass `checkpoint` to cluster.open()",
+            self.session.name,
+        )
 
     def close(self) -> None:
         if not self.session.is_usable:

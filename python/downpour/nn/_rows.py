@@ -7,7 +7,8 @@ clipping expect it. That parameter has no rows between steps.
 
 import warnings
 import weakref
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import numpy as np
@@ -278,6 +279,25 @@ class _OpenParameter(_WatchedParameter):
                 _grad.__set__(self, gradient)
             else:
                 table.assign(gradient)
+
+
+@contextmanager
+def noticing_clipping(parameter: Tensor, table: TableRows) -> Iterator[None]:
+    """Tells `table` if PyTorch clips `parameter`, which stands for it but never holds its rows."""
+
+    def read(self: Tensor) -> Tensor | None:
+        table.was_clipped_locally |= _torch_private.is_called_by_clipping()
+        gradient: Tensor | None = _grad.__get__(self)
+        return gradient
+
+    kind = type(parameter)
+    members = {"__slots__": (), "grad": property(read, _grad.__set__)}
+    parameter.__class__ = watching = type(kind.__name__, (kind,), members)
+    try:
+        yield
+    finally:
+        if type(parameter) is watching:
+            parameter.__class__ = kind
 
 
 class RowSource(Protocol):

@@ -1,0 +1,141 @@
+"""The exchanges between the ranks of `torch.distributed`. This module knows no job."""
+
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from enum import IntEnum
+from typing import TYPE_CHECKING, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+
+from downpour._base import _signals
+from downpour.errors import UsageError
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+
+_Object = TypeVar("_Object")
+
+#: A rank waits for as long as a pause or a validation lasts. One that exits is noticed at once.
+_TIMEOUT = timedelta(days=7)
+#: The most values of one exchange.
+_VALUES_MAX = 3
+
+#: The gloo group of each default group. It keeps these exchanges off the GPUs, and out of the order
+#: of the model's own.
+_groups: "weakref.WeakKeyDictionary[ProcessGroup, ProcessGroup]" = weakref.WeakKeyDictionary()
+
+
+class Point(IntEnum):
+    """A point of the program at which the ranks meet."""
+
+    ATTACH = 0
+    BATCH = 1
+    CLIP = 2
+    SCALE = 3
+    SCHEDULE = 4
+    STEP = 5
+    PUSHED = 6
+    STORE = 7
+
+    def __str__(self) -> str:
+        return _ACTIVITIES.get(self, "calls optimizer.step()")
+
+
+_ACTIVITIES = {
+    Point.ATTACH: "calls job.optimizer()",
+    Point.BATCH: "iterates over job.loader",
+    Point.CLIP: "clips its gradients",
+    Point.SCALE: "calls a GradScaler's step()",
+    Point.STORE: "saves, evaluates, exports or closes the job",
+}
+
+
+class OutOfStepError(UsageError):
+    """The ranks have made different calls. All of them raise this."""
+
+
+class Meeting:
+    """What all ranks have brought to an exchange.
+
+    Attributes:
+        points: Where each rank is.
+        must_stop: Whether any rank has received SIGTERM.
+    """
+
+    def __init__(self, rows: list[list[float]]) -> None:
+        self.points = [Point(int(row[0])) for row in rows]
+        self.must_stop = any(row[1] for row in rows)
+        self._values = [row[2:] for row in rows]
+
+    def values(self, index: int = 0) -> list[float]:
+        """Returns one of the values, for each rank."""
+        return [own[index] for own in self._values]
+
+    def check(self) -> None:
+        """Fails if a rank is at another point than rank 0."""
+        first = self.points[0]
+        # Rank 0 may store the weights while the others wait for their next batch.
+        allowed = (first, Point.BATCH) if first is Point.STORE else (first,)
+        for rank, point in enumerate(self.points):
+            if point not in allowed:
+                raise OutOfStepError(
+                    f"rank {rank} {point!s} while rank 0 {first!s}; make the same calls on all "
+                    "ranks of a process group"
+                )
+
+
+class Ranks:
+    """The processes of the default group. All of them must create this object together."""
+
+    def __init__(self) -> None:
+        self.rank = dist.get_rank()
+        self.size = dist.get_world_size()
+        self._world = cast("ProcessGroup", dist.group.WORLD)
+        if self._world not in _groups:
+            # The default timeout applies to a rank that never comes here.
+            _groups[self._world] = group = cast("ProcessGroup", dist.new_group(backend="gloo"))
+            group.set_timeout(_TIMEOUT)
+        self._group = _groups[self._world]
+
+    @contextmanager
+    def _communicating(self) -> Iterator["ProcessGroup"]:
+        if not dist.is_initialized() or dist.group.WORLD is not self._world:
+            raise UsageError(
+                "the process group that trains this model has been destroyed; call job.close() "
+                "before torch.distributed.destroy_process_group()"
+            )
+        try:
+            yield self._group
+        except RuntimeError:
+            # Another rank has probably obeyed the same signal.
+            _signals.stop_deferring()
+            raise
+
+    def exchange(self, point: Point, *values: float) -> Meeting:
+        """Waits for all ranks. Call it before `gather` or `scatter`, which notice no mismatch."""
+        padding = [0.0] * (_VALUES_MAX - len(values))
+        row = [point, _signals.is_deferred(), *values, *padding]
+        own = torch.tensor(row, dtype=torch.float64, device="cpu")
+        rows = [torch.empty_like(own) for _ in range(self.size)]
+        with self._communicating() as group:
+            dist.all_gather(rows, own, group=group)
+        meeting = Meeting([row.tolist() for row in rows])
+        meeting.check()
+        return meeting
+
+    def gather(self, own: _Object) -> list[_Object]:
+        """Returns the object of each rank."""
+        objects = [own] * self.size
+        with self._communicating() as group:
+            dist.all_gather_object(objects, own, group=group)
+        return objects
+
+    def scatter(self, objects: list[object] | None) -> object:
+        """Gives each rank one of the objects of rank 0."""
+        received: list[object] = [None]
+        with self._communicating() as group:
+            dist.scatter_object_list(received, objects, src=0, group=group)
+        return received[0]
