@@ -20,7 +20,7 @@ import downpour
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "python" / "examples"
-NAMES = ["dcn", "two_tower", "sequence", "word2vec", "optuna_search"]
+NAMES = ["dcn", "two_tower", "sequence", "word2vec", "language_model", "optuna_search"]
 TOPICS = [[f"{stem}{letter}" for letter in "abcdefgh"] for stem in ("cat", "sea", "law", "red")]
 
 Run = Callable[..., Any]
@@ -110,6 +110,14 @@ def test_recommend_matches_the_scores_of_all_pairs(run: Run) -> None:
 def test_sequence_model_learns(run: Run) -> None:
     result = run("sequence", "--users", 1500, "--items", 100, "--epochs", 3)
     assert result["hit_rate"] > 0.4  # Chance is 0.1.
+
+
+def test_language_model_learns_and_is_restored(run: Run, cluster: downpour.Cluster) -> None:
+    args = ["--bytes", 12_000, "--job", "small", "--checkpoints", "saved"]
+    result = run("language_model", *args)
+    assert result["bits"] < 6  # Chance is 8.
+    cluster.delete_job("small")
+    assert run("language_model", *args) == result
 
 
 def test_word2vec_finds_words_of_the_same_topic(run: Run) -> None:
