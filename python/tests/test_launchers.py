@@ -179,14 +179,8 @@ def test_ddp_keeps_dense_weights_equal_while_rows_train(tmp_path, launcher, wrap
                 job.refresh()
                 dist.barrier()
                 moved = (job.table("item").read(range(4)) != rows).all(axis=1).tolist()
-                try:
-                    schema = {"dim": 4, "label": [{"column": "click"}]}
-                    schema["key"] = [{"column": "item", "raw": True}]
-                    next(iter(job.loader("clicks.parquet", schema)))
-                except ValueError as error:
-                    refusal = str(error)
             dist.destroy_process_group()
-            report(start=start, end=weights.tolist(), moved=moved, refusal=refusal)
+            report(start=start, end=weights.tolist(), moved=moved)
 
         train(os.environ["WRAP"] == "first")
     """
@@ -194,7 +188,6 @@ def test_ddp_keeps_dense_weights_equal_while_rows_train(tmp_path, launcher, wrap
     assert others and all(other == zero for other in others)
     assert zero["end"] != zero["start"]
     assert zero["moved"] == [True] * 4
-    assert "deadlocks DistributedDataParallel" in zero["refusal"]
 
 
 @pytest.mark.parametrize(

@@ -194,6 +194,18 @@ def test_hooks_are_removed_from_a_copy():
     assert calls == ["kept"]
 
 
+def test_forward_hooks_of_a_package_are_suspended():
+    calls = []
+    module = nn.Sequential(nn.Identity())
+    module[0].register_forward_pre_hook(lambda *_: calls.append("before"))
+    module.register_forward_hook(lambda *_: calls.append("after"))
+    for package in (__name__, "another"):
+        with _torch_private.without_forward_hooks(module, package):
+            module(1)
+    module(1)
+    assert calls == ["before", "after"] * 2
+
+
 def test_hooks_before_a_load_can_be_run():
     calls = []
     module = nn.Identity()
