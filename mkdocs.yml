@@ -119,6 +119,7 @@ nav:
       - Rules of training: reference/training.md
       - Rules of table storage: reference/storage.md
       - Rules of online learning: reference/online-learning.md
+      - Rules of process groups: reference/process-groups.md
       - Rules of the launchers: reference/launchers.md
       - Rules of exports and scoring: reference/scoring.md
       - Rules of the model server: reference/serving.md
