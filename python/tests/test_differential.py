@@ -165,6 +165,13 @@ def test_buffers_do_not_depend_on_the_speed_of_members(
     assert Comparison(cluster, tmp_path).verdict(program) == "equal"
 
 
+def test_rounds_do_not_make_a_lone_owner_stale(cluster, tmp_path):
+    rule = Rule("SGD", {"lr": 0.1, "momentum": 0.9})
+    runs = (Run((Step(),) * 3),)
+    program = Program(runs, rule, rule, shards=2, owner="workers", clamps=True, has_weights=True)
+    assert Comparison(cluster, tmp_path).verdict(program) == "equal"
+
+
 @pytest.mark.full
 @pytest.mark.timeout(0)
 def test_many_programs_equal_pytorch(cluster, tmp_path):

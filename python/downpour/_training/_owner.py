@@ -94,6 +94,8 @@ class AsynchronousOwner(DenseOwner):
         self._is_assigned: dict[OwnedWeight, Floats] = {}
         self._changes: dict[OwnedWeight, Floats] = {}
         self._has_checked_workers = False
+        #: Whether a weight has arrived with the change of another worker.
+        self._has_met_others = False
         #: The version of the optimizers' state that the job is known to have.
         self._stored_version = 0
         self._upload_due = 0.0
@@ -134,7 +136,9 @@ class AsynchronousOwner(DenseOwner):
                 "torch.distributed has got a process group since job.optimizer() was called; call "
                 "init_process_group() first"
             )
-        if not (self._has_checked_workers and all(weight.is_alone for weight in self._is_assigned)):
+        is_alone = all(weight.is_alone for weight in self._mirror.owned_weights)
+        self._has_met_others |= not is_alone
+        if not (self._has_checked_workers and is_alone):
             self._require_asynchrony()
             self._has_checked_workers = True
         return is_finite and not self._nonfinite_weights()
@@ -156,13 +160,18 @@ class AsynchronousOwner(DenseOwner):
             for weight, is_assigned in self._is_assigned.items()
             if is_assigned
         }
-        self.optimizers.step(self.lr_scale(), self._session.native.missed_steps())
+        self.optimizers.step(self.lr_scale(), self._missed_steps())
         changed = [
             weight
             for weight in self._mirror.owned_weights
             if weight in self._gradient_sums or weight in assigned or weight.is_written()
         ]
         self._changes = take_weight_changes(changed, assigned)
+
+    def _missed_steps(self) -> int:
+        # The engine's estimate also counts records that change no weight, such as those of rounds.
+        is_stale = self._has_met_others and not self._session.has_fixed_rounds()
+        return self._session.native.missed_steps() if is_stale else 0
 
     def changes(self) -> list[tuple[int, Floats]]:
         changes = self._changes
