@@ -99,6 +99,8 @@ class Marking(torch.optim.Optimizer):
         for parameter in self.param_groups[0]["params"]:
             if parameter.grad is not None:
                 parameter.data -= parameter.grad
+                # Not every loop calls `zero_grad`, which the rows do not need.
+                parameter.grad = None
 
 
 class OwningCounter(Counter):
