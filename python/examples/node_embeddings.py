@@ -46,7 +46,7 @@ def main(argv: list[str] | None = None) -> float | None:
     )
     add = parser.add_argument
     add("--authors", metavar="N", type=int, default=2000, help="default: %(default)s")
-    add("--epochs", metavar="N", type=int, default=10, help="default: %(default)s")
+    add("--epochs", metavar="N", type=int, default=15, help="default: %(default)s")
     add("--job", metavar="NAME", default="node-embeddings", help="default: %(default)s")
     args = parser.parse_args(argv)
     torch.set_num_threads(1)  # The model is small, and a local cluster needs a core too.
