@@ -139,6 +139,8 @@ class Job:
 
         Raises:
             UsageError: A weight is negative or not finite.
+            ClusterTimeoutError: This is the job's first synchronous round, in which the call waits
+                for the other workers, and one has not come within the job's `round_timeout`.
 
         Examples:
             >>> job = cluster.job("weighted")

@@ -297,8 +297,7 @@ def programs(draw, workers=(1, 1, 2, 3), sources=("own", "own", "prefetch", "loa
         seed=draw(st.integers(0, 2**20)),
         source=source,
         consistency="sync" if max(counts) > 1 or _chance(draw, 3) else "async",
-        # Each shard counts the steps of Adam that reach its rows (docs/reference/python.md).
-        shards=1 if "betas" in sparse.options else draw(_one_of(1, 2)),
+        shards=draw(_one_of(1, 2, 5)),
         groups=_groups(draw),
         autocast=draw(_one_of("bfloat16", "float16")) if is_half else None,
         has_weights=_chance(draw, 2),

@@ -28,6 +28,10 @@ class Totals:
     weight: float = 0.0
     weighted_samples: int = 0
 
+    @staticmethod
+    def of_weights(weights: Tensor) -> "Totals":
+        return Totals(weight=weights.double().sum().item(), weighted_samples=len(weights))
+
     def __add__(self, other: "Totals") -> "Totals":
         return Totals(*map(sum, zip(astuple(self), astuple(other), strict=True)))
 
@@ -42,17 +46,23 @@ class Job:
         self.pending: dict[int, Totals] = defaultdict(Totals)
         #: The worker whose turn it is.
         self.worker = 0
+        #: The weights of all workers' first batches, which the first round divides by.
+        self.first = Totals()
 
     @property
     def progress(self) -> int:
         return self.trained.samples
 
     def loss_weights(self, weights: Tensor) -> Tensor:
-        given = Totals(weight=weights.double().sum().item(), weighted_samples=len(weights))
-        self.pending[self.worker] += given
-        known = self.trained
-        if self.program.consistency != "sync" or known.weight == 0:
-            known += self.pending[self.worker]
+        self.pending[self.worker] += Totals.of_weights(weights)
+        if self.program.consistency != "sync":
+            known = self.trained + self.pending[self.worker]
+        elif self.trained.weight > 0:
+            known = self.trained
+        else:
+            if self.first.weight == 0:
+                self.first = self.pending[self.worker]
+            known = self.first
         return weights / (known.weight / known.weighted_samples or 1.0)
 
     def evaluate(self, data: object, schema: object, predict: Callable, outputs: object) -> None:
@@ -237,6 +247,7 @@ class Reference:
         for number, run in enumerate(self.program.runs):
             self.model.zero_grad()
             self.job.pending.clear()
+            self.job.first = Totals()
             optimizer = Optimizer(self.job, self.updates)
             loaded = state if run.loads_state else None
             script = Script(self.program, self.job, self.model, optimizer, loaded)
@@ -270,6 +281,9 @@ class Reference:
         buffers = buffers_of(self.model)
         zeroed = {parameter: parameter.grad for parameter in self.updates}
         gradients = defaultdict(list)
+        if self.program.has_weights and self.job.first.weight == 0:
+            firsts = (Totals.of_weights(next(self.batches(turn)).weights) for turn in turns)
+            self.job.first = sum(firsts, Totals())
         seen = []
         for turn in turns:
             for parameter, gradient in zeroed.items():

@@ -154,11 +154,11 @@ def test_members_of_a_round_see_the_same_quantities(cluster, job, mode, prefetch
             weights = torch.full([size], size**2 * 2.0 ** len(seen))
             divisor = (weights / job.loss_weights(weights))[0].item()
             seen.append((model.train(rows), divisor))
-        return seen[1:], job.progress, model.read([0, 100, 200])
+        return seen, job.progress, model.read([0, 100, 200])
 
     share = 0.5 if mode == "sync" else 1
     for seen, progress, rates in in_workers(cluster, job, 2, work):
-        assert seen == [(3, pytest.approx(3)), (6, pytest.approx(4.5))]
+        assert seen == [(0, pytest.approx(3)), (3, pytest.approx(3)), (6, pytest.approx(4.5))]
         assert progress == 9
         assert rates == [share, share / 2, share / 4]
 

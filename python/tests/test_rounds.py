@@ -1,6 +1,7 @@
 """`sync` gives the result of DistributedDataParallel: members, overflows and clipping."""
 
 import copy
+import itertools
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,11 +13,12 @@ from support import Net, batches, difference, loss_of, psctl, twin
 from torch import nn
 
 import downpour
-from downpour.optim import SGD
+from downpour.optim import SGD, Adam
 
 LOOPS = ["own", "prefetch"]
 #: Gives a worker that does not wait enough time to show that. A correct run never depends on it.
 HEAD_START = 0.2
+SCHEMA = {"dim": 1, "key": [{"column": "key", "table": "t", "raw": True}]}
 
 
 @pytest.fixture
@@ -90,15 +92,96 @@ def test_next_pass_waits_for_a_member_with_more_batches(cluster, job, in_members
     assert rows(cluster, job, 6) == [3, 4, 4, 3, 4, 4]
 
 
+def test_restarted_last_member_does_not_wait_for_finished_ones(cluster, job, in_members, caplog):
+    def work(own):
+        counter = Counter(own)
+        counter.add(torch.tensor([0]))
+        if not own.is_chief:
+            counter.add(torch.tensor([0]))
+            raise RuntimeError("the worker fails")
+
+    with pytest.raises(RuntimeError, match="the worker fails"):
+        in_members(work)
+    with cluster.job(job.name, worker=1, workers=2, round_timeout=30) as own:
+        Counter(own).add(torch.tensor([0]))
+    assert rows(cluster, job) == [3]
+    assert "do not wait for worker-0" in caplog.text
+
+    def start_late(own):
+        counter = Counter(own)
+        time.sleep(HEAD_START if own.is_chief else 0)
+        counter.add(torch.tensor([0]))
+
+    in_members(start_late, round_timeout=30)
+    assert rows(cluster, job) == [4]
+
+
+def test_members_begin_each_epoch_together(in_members, tmp_path):
+    size = 48
+    pd.DataFrame({"key": range(size)}).to_parquet(tmp_path / "data.parquet", row_group_size=2)
+
+    def work(own):
+        counter = Counter(own)
+        starts = {}
+        for batch in own.loader(tmp_path, SCHEMA, 2, epochs=4, progress=False):
+            starts.setdefault(own.progress // size, own.progress)
+            counter.add(batch.ids())
+        return starts
+
+    chief, other = in_members(work, round_timeout=30)
+    assert len(chief.keys() & other.keys()) > 1
+    assert all(start % size == 0 for start in [*chief.values(), *other.values()])
+
+
+@pytest.mark.parametrize("loaders", [1, 2])
+def test_barrier_takes_no_member_of_a_loader_away(cluster, job, in_members, loaders, tmp_path):
+    """With one loader, the other member stands for one that takes a step after its loader."""
+    data = tmp_path / "data.parquet"
+    pd.DataFrame({"key": range(20_000)}).to_parquet(data, row_group_size=100)
+    is_training = threading.Event()
+    seen = [[], []]
+    last = []
+
+    def operate():
+        try:
+            assert is_training.wait(60)
+            psctl(cluster, "checkpoint", "create", job.name, "--barrier", "--within", "30s")
+            psctl(cluster, "job", "reshard", job.name, "3")
+        finally:
+            last.append(max(seen[0], default=0) + 8)
+
+    def work(own):
+        counter = Counter(own)
+        if own.worker < loaders:
+            loader = own.loader(data, SCHEMA, 1, shuffle=False, progress=False)
+            keys = (batch.ids() for batch in loader)
+        else:
+            keys = itertools.repeat(torch.tensor([0]))
+        for ids in keys:
+            loss = counter.table(ids).sum()
+            seen[own.worker].append(own.progress)
+            if last and own.progress >= last[0]:
+                break
+            loss.backward()
+            counter.optimizer.step()
+            is_training.set()
+            time.sleep(0.02 * own.worker)
+
+    with ThreadPoolExecutor(1) as pool:
+        operator = pool.submit(operate)
+        in_members(work, checkpoints=tmp_path / "checkpoints", round_timeout=60)
+        operator.result()
+    assert seen[0] == seen[1] == list(range(0, last[0] + 1, 2))
+
+
 def test_loader_waits_for_a_member_that_starts_late(cluster, job, in_members, tmp_path):
     pd.DataFrame({"key": range(32)}).to_parquet(tmp_path / "data.parquet", row_group_size=4)
-    schema = {"dim": 1, "key": [{"column": "key", "table": "t", "raw": True}]}
 
     def work(own):
         counter = Counter(own)
         time.sleep(0 if own.is_chief else HEAD_START)
         trained = []
-        for batch in own.loader(tmp_path, schema, 1, progress=False):
+        for batch in own.loader(tmp_path, SCHEMA, 1, progress=False):
             counter.add(batch.ids())
             trained += batch.ids().flatten().tolist()
         return trained
@@ -109,12 +192,10 @@ def test_loader_waits_for_a_member_that_starts_late(cluster, job, in_members, tm
 
 
 def test_rounds_go_on_without_a_member_that_gets_no_task(cluster, job, in_members):
-    schema = {"dim": 1, "key": [{"column": "key", "table": "t", "raw": True}]}
-
     def work(own):
         counter = Counter(own)
         # So little data makes only one task.
-        for batch in own.loader({"key": [0, 1, 2]}, schema, 1, progress=False):
+        for batch in own.loader({"key": [0, 1, 2]}, SCHEMA, 1, progress=False):
             counter.add(batch.ids())
 
     in_members(work, round_timeout=30)
@@ -122,15 +203,13 @@ def test_rounds_go_on_without_a_member_that_gets_no_task(cluster, job, in_member
 
 
 def test_reset_of_a_member_without_a_task_loses_no_counts(in_members):
-    schema = {"dim": 1, "key": [{"column": "key", "table": "t", "raw": True}]}
-
     def work(own):
         model = nn.Sequential(downpour.nn.Embedding("t", 1))
         model.register_buffer("steps", torch.zeros(1))
         optimizer = own.optimizer(model, buffers={"steps": "sum"})
         for _ in range(2):
             model.steps.zero_()
-            for batch in own.loader({"key": [0, 1, 2]}, schema, 1, progress=False):
+            for batch in own.loader({"key": [0, 1, 2]}, SCHEMA, 1, progress=False):
                 model(batch.ids()).sum().backward()
                 model.steps += 1
                 optimizer.step()
@@ -244,6 +323,50 @@ def test_clipping_and_overflow_follow_the_combined_batch(cluster, job, in_member
         assert difference(own, model, reference) < 1e-6
 
     in_members(work)
+
+
+def test_members_of_a_hybrid_round_clip_by_one_factor(cluster, job, in_members):
+    def work(own):
+        own.consistency = "hybrid"
+        counter = Counter(own)
+        has_changed.wait()
+        amount = 6.0 if own.is_chief else 8.0
+        (-amount * counter.table(torch.tensor([own.worker])).sum()).backward()
+        norm = counter.optimizer.clip_grad_norm_(2.5)
+        counter.optimizer.step()
+        return norm.item()
+
+    has_changed = threading.Barrier(2, timeout=60)
+    assert in_members(work, round_timeout=30) == [5, 5]
+    assert rows(cluster, job, 2) == pytest.approx([3, 4])
+
+
+@pytest.mark.parametrize("mode", ["async", "sync"])
+def test_adam_counts_the_steps_of_a_table_on_all_shards(cluster, job, mode):
+    job.consistency = mode
+    reference = nn.Embedding.from_pretrained(torch.zeros(8, 1), freeze=False, sparse=True)
+    plain = torch.optim.SparseAdam(reference.parameters(), 0.1, eps=1e-12)
+
+    def train(own, keys):
+        table = downpour.nn.Embedding("t", 1, init=downpour.init.Constant())
+        optimizer = own.optimizer(table, Adam(0.1, eps=1e-12))
+        data = [torch.tensor([key]) for key in keys]
+        # The pipeline replays its own pushes, so the worker must count as the shards do.
+        for ids in own.prefetch(data, lambda ids: {"t": ids}, pipeline_depth=3):
+            for model, own_optimizer in [(table, optimizer), (reference, plain)]:
+                own_optimizer.zero_grad()
+                (model(ids) - 1).square().sum().backward()
+                own_optimizer.step()
+        trained = torch.from_numpy(own.table("t").read(range(8)))
+        torch.testing.assert_close(trained, reference.weight.detach())
+
+    train(job, [0, 1, 2, 2, 3, 3, 0])
+    psctl(cluster, "job", "reshard", job.name, "7")
+    train(job, [4, 4, 5, 1])
+    name = f"{job.name}-warm"
+    with cluster.job(name, shards=16, warm_start=job.name) as other:
+        train(other, [6, 7, 7, 2])
+    cluster.delete_job(name)
 
 
 @pytest.mark.parametrize("mode", ["async", "sync", "hybrid"])

@@ -250,9 +250,9 @@ class Optimizer(torch.optim.Optimizer):
         """Scales all gradients of the model in place, so that their L2 norm is at most `max_norm`.
 
         This is `torch.nn.utils.clip_grad_norm_` for rows and dense weights together, whoever owns
-        those. In "sync" mode, it waits for the other workers and uses the norm of their averaged
-        gradient, as `DistributedDataParallel` would. Each worker must then call it, as must every
-        rank of a process group. With a `GradScaler`, call `unscale_` first.
+        those. In "sync" and "hybrid" mode, it waits for the other workers and uses the norm of
+        their averaged gradient, as `DistributedDataParallel` would. Each worker must then call it,
+        as must every rank of a process group. With a `GradScaler`, call `unscale_` first.
 
         Args:
             max_norm: The largest norm that is left unchanged.
