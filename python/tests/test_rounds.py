@@ -342,7 +342,7 @@ def test_members_of_a_hybrid_round_clip_by_one_factor(cluster, job, in_members):
 
 
 @pytest.mark.parametrize("mode", ["async", "sync"])
-def test_adam_counts_the_steps_of_a_table_on_all_shards(cluster, job, mode):
+def test_adam_counts_the_steps_of_a_table_on_all_shards(cluster, job, mode, tmp_path):
     job.consistency = mode
     reference = nn.Embedding.from_pretrained(torch.zeros(8, 1), freeze=False, sparse=True)
     plain = torch.optim.SparseAdam(reference.parameters(), 0.1, eps=1e-12)
@@ -361,7 +361,7 @@ def test_adam_counts_the_steps_of_a_table_on_all_shards(cluster, job, mode):
         torch.testing.assert_close(trained, reference.weight.detach())
 
     train(job, [0, 1, 2, 2, 3, 3, 0])
-    psctl(cluster, "job", "reshard", job.name, "7")
+    psctl(cluster, "job", "reshard", job.name, "7", "--to", str(tmp_path))
     train(job, [4, 4, 5, 1])
     name = f"{job.name}-warm"
     with cluster.job(name, shards=16, warm_start=job.name) as other:
@@ -370,7 +370,7 @@ def test_adam_counts_the_steps_of_a_table_on_all_shards(cluster, job, mode):
 
 
 @pytest.mark.parametrize("mode", ["async", "sync", "hybrid"])
-@pytest.mark.parametrize("dense", [SGD(0.5), None], ids=["shared", "own"])
+@pytest.mark.parametrize("dense", [SGD(0.5), torch.optim.RAdam], ids=["shared", "own"])
 def test_one_worker_clips_as_pytorch_does(job, mode, dense):
     job.consistency = mode
     model = Net()
