@@ -261,6 +261,9 @@ class Reference:
         step = Step() if self.program.shares_loader else run.steps[turns[0].index]
         script.prepare(step)
         before = buffers_of(self.model)
+        if self.program.has_weights and self.job.first.weight == 0:
+            firsts = (Totals.of_weights(next(self.batches(turn)).weights) for turn in turns)
+            self.job.first = sum(firsts, Totals())
         seen = self.average_gradients(script, step, turns)
         for turn in turns:
             self._note_batches(step, turn)
@@ -281,9 +284,6 @@ class Reference:
         buffers = buffers_of(self.model)
         zeroed = {parameter: parameter.grad for parameter in self.updates}
         gradients = defaultdict(list)
-        if self.program.has_weights and self.job.first.weight == 0:
-            firsts = (Totals.of_weights(next(self.batches(turn)).weights) for turn in turns)
-            self.job.first = sum(firsts, Totals())
         seen = []
         for turn in turns:
             for parameter, gradient in zeroed.items():
