@@ -175,3 +175,4 @@ def test_the_models_of_the_guide_learn(tmp_path):
     scope = run(blocks("guides/graphs-and-language-models.md"), tmp_path)
     assert scope["results"].get_metric("mrr") > 0.55
     assert (scope["similar"] % 2 == 0).sum() >= 18
+    assert scope["loss"] < 1
