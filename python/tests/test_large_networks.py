@@ -86,7 +86,7 @@ def test_two_ranks_are_killed_and_three_resume(tmp_path, served_bytes, wrapper):
 
     expected, scores = replay(steps)
     losses = [np.mean([loss for _, loss in parts]) for parts in steps]
-    exported = downpour.load(tmp_path / "model").predict(DATA)["click"].to_numpy()
+    exported = downpour.load(tmp_path / "model").predict(DATA)["click"]
     traffic = json.loads((tmp_path / "traffic").read_text())
     print(
         f"losses differ by {np.abs(np.subtract(losses, expected)).max():.1e}, scores by "
