@@ -370,7 +370,8 @@ impl OptimizerSpec {
             l2: self.l2_decay,
             scale: 1.0,
         });
-        Update { kernel, modified, projection: self.projection, instructions }
+        let short_step = self.short_step(scalars.learning_rate);
+        Update { kernel, modified, projection: self.projection, short_step, instructions }
     }
 
     /// Builds the update and calls [`Update::apply`] on a single row or block.
@@ -391,6 +392,8 @@ pub struct Update {
     kernel: Kernel,
     modified: Option<Modified>,
     projection: Option<Projection>,
+    /// See [`OptimizerSpec::short_step`].
+    short_step: f32,
     instructions: InstructionSet,
 }
 

@@ -21,6 +21,8 @@ use crate::simd::sum::sum_pairs;
 const SHARE_BITS: u32 = 0xff;
 /// The highest multiple of a row's rate. Higher ones have made models diverge.
 const RATE_FACTOR_MAX: f32 = 6.0;
+/// The [`OptimizerSpec::short_step`] of an adaptive rule, as a share of its rate.
+const SHORT_STEP: f32 = 0.03;
 /// The window of averages in multiples of the steps in flight. A swing takes three or four.
 const WINDOW_PER_STEP: u64 = 8;
 /// The longest [`averaging_window`].
@@ -105,6 +107,15 @@ impl OptimizerSpec {
             Rule::RmsProp(rule) => rule.momentum > 0.0,
             _ => false,
         }
+    }
+
+    /// Returns the shortest step of a weight that serves as the unit of a stale row's distance.
+    ///
+    /// Shorter steps are mostly the noise of single samples. In their own unit, the many small
+    /// steps of a common label would lose more than the few large ones of a rare label, and the
+    /// row would predict the rare label too often. Only adaptive rules step in units of their rate.
+    pub(super) fn short_step(&self, learning_rate: f32) -> f32 {
+        if matches!(self.rule, Rule::Momentum(_)) { 0.0 } else { SHORT_STEP * learning_rate }
     }
 
     /// Returns the missed steps that count in update number `step`. A running statistic keeps its
@@ -195,7 +206,8 @@ impl Update {
         let length = sum_pairs(weights, old, |new, old| (new - float(old)).abs());
         // Momentum can carry a step against its gradient.
         let ahead = signed(moved, project(buffer)).max(0.0);
-        let scale = factor / (1.0 + ahead / (factor * length));
+        let unit = length.max(self.short_step * weights.len() as f32);
+        let scale = factor / (1.0 + ahead / (factor * unit));
         if scale != 1.0 && scale.is_finite() && length.is_finite() {
             for ((new, old), step) in weights.iter_mut().zip(&*old).zip(&*buffer) {
                 *new = (float(*old) + scale * float(*step)).clamp(f32::MIN, f32::MAX);
@@ -237,6 +249,28 @@ mod tests {
             1022.0,
             "rounding is no movement"
         );
+    }
+
+    #[test]
+    fn short_steps_lose_the_same_share_whatever_their_size() {
+        let rule = Adagrad { learning_rate: 1.0, epsilon: 0.0, initial_accumulator: 0.0 };
+        let optimizer = OptimizerSpec::from(rule);
+        for gradient in [0.001_f32, 0.01] {
+            let row = StaleRow {
+                summary: SHORT_STEP,
+                pulled_as: Encoding::Exact,
+                missed_steps: 1,
+                missed_updates: 0,
+            };
+            let mut weights = [0.0];
+            optimizer.update(&optimizer.scalars(1, 0)).apply_stale(
+                (&mut weights, &mut [1.0]),
+                &gradient.to_le_bytes(),
+                row,
+                &mut Vec::new(),
+            );
+            assert!((weights[0] / gradient + 0.5).abs() < 0.01, "{gradient}: {weights:?}");
+        }
     }
 
     #[test]
