@@ -165,6 +165,13 @@ def test_buffers_do_not_depend_on_the_speed_of_members(
     assert Comparison(cluster, tmp_path).verdict(program) == "equal"
 
 
+def test_a_run_whose_only_step_overflows_is_saved(cluster, tmp_path):
+    rule = Rule("SGD", {"lr": 0.1})
+    runs = (Run((Step(overflow=(0, "head")),), workers=2), Run((Step(),), is_restored=True))
+    program = Program(runs, rule, rule, scales_loss=True, has_batch_norm=True, buffers=("seen",))
+    assert Comparison(cluster, tmp_path).verdict(program) == "equal"
+
+
 def test_rounds_do_not_make_a_lone_owner_stale(cluster, tmp_path):
     rule = Rule("SGD", {"lr": 0.1, "momentum": 0.9})
     runs = (Run((Step(),) * 3),)

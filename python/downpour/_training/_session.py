@@ -217,6 +217,11 @@ class Session:
         self.native.merge_dense(name, change)
         self.saves.note_assignment()
 
+    def report_overflow(self, buffers: Sequence[tuple[int, Floats]]) -> None:
+        """Ends a step without gradients. The job keeps the changes of its `buffers`."""
+        self.native.report_overflow(buffers)
+        self.saves.note_assignment()
+
     def store_optimizer_state(self, content: bytes) -> None:
         self.native.store_optimizer_state(content)
         self.saves.note_assignment()

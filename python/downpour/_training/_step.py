@@ -430,11 +430,11 @@ class Step:
         native = self.require_job()
         has_buffers = bool(self._mirror.buffers or self._mirror.merged_buffers)
         if not (has_buffers and native.is_in_fixed_round()):
-            native.report_overflow([])
+            self._session.report_overflow([])
             return
         updates = self._mirror.buffer_updates()
         self._assign_between_rounds()
-        native.report_overflow(updates)
+        self._session.report_overflow(updates)
         self._load_dense(native.refresh(), Upload())
 
     def abandon(self) -> None:
