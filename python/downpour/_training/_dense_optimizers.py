@@ -43,8 +43,9 @@ def build(given: object, module: nn.Module, tables: Container[int]) -> list[torc
     if isinstance(given, type | partial):
         dense = [parameter for parameter in module.parameters() if id(parameter) not in tables]
         return [given(dense)] if dense else []
-    optimizers = list(given) if isinstance(given, list | tuple) else [given]
-    if not optimizers or not all(isinstance(one, torch.optim.Optimizer) for one in optimizers):
+    items = given if isinstance(given, list | tuple) else [given]
+    optimizers = [item for item in items if isinstance(item, torch.optim.Optimizer)]
+    if not optimizers or len(optimizers) < len(items):
         raise TypeError("dense: a list must hold one or more instances of torch.optim.Optimizer")
     return optimizers
 

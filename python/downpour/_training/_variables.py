@@ -220,7 +220,8 @@ def take_weight_changes(
 
 
 def _unmarked(values: Floats) -> Floats:
-    return (values.view(np.uint32) & ~_ASSIGNMENT_BIT).view(np.float32)
+    unmarked: Floats = (values.view(np.uint32) & ~_ASSIGNMENT_BIT).view(np.float32)
+    return unmarked
 
 
 class MergedBuffer(Variable):
