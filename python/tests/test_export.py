@@ -515,3 +515,19 @@ def test_ctrl_c_stops_an_export_and_removes_its_files(job, tmp_path, caplog):
         caplog.handler.removeFilter(interrupt_at_progress)
     assert not list(tmp_path.iterdir())
     assert job.export(tmp_path / "model", weights_only=True)["rows"] == 100_000
+
+
+@pytest.mark.parametrize("kind", ["attribute", pytest.param("buffer", marks=pytest.mark.full)])
+def test_a_kept_view_of_a_weight_is_refused(job, tmp_path, kind):
+    model = Model(
+        lambda self, ids: self.table(ids) @ self.transposed,
+        table=downpour.nn.Embedding("t", 4),
+        layer=nn.Linear(4, 2),
+    )
+    if kind == "buffer":
+        model.register_buffer("transposed", model.layer.weight.data.T, persistent=False)
+    else:
+        model.transposed = model.layer.weight.data.T
+    job.optimizer(model)
+    with pytest.raises(downpour.UsageError, match=r"keeps a view of layer\.weight"):
+        job.export(tmp_path / "model", torch.arange(3))

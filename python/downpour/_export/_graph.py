@@ -17,6 +17,7 @@ from torch import Tensor
 
 from downpour._evaluation import _outputs
 from downpour._export import _onnx, _predictions
+from downpour._export._aliases import Aliases
 from downpour._export._columns import Input, derive_schema
 from downpour._export._ids import IdGraph
 from downpour._export._modes import evaluating
@@ -43,6 +44,7 @@ def build(
         raise TypeError(f"predict must be a function, got {type(predict).__name__}")
     _outputs.check(outputs)
     _onnx.require_packages()
+    aliases = Aliases(model)
     with evaluating(model):
         dense = _onnx.Dense(model, example, predict)
         reading = _outputs.Reading(
@@ -53,7 +55,7 @@ def build(
         with dense.diagnosis.explaining():
             dense.arrange_lookups()
             dense.choose_fills()
-            whole = _onnx.convert(dense, list(results))
+            whole = _onnx.convert(dense, list(results), aliases)
             proto, _ = _onnx.extract(whole, list(results), list(dense.inputs))
             lookups = [value.name for value in proto.graph.input if value.name in dense.computed]
             ids = IdGraph(dense, whole, lookups) if lookups else None

@@ -27,6 +27,7 @@ from downpour import _native, nn
 from downpour._base import _torch_private
 from downpour._base._torch_private import pytree
 from downpour._evaluation._outputs import is_retrieval
+from downpour._export._aliases import Aliases
 from downpour._export._columns import Description, Ids, Input, Part
 from downpour._export._diagnosis import Diagnosis, current_line
 from downpour._export._integers import replace_comparisons
@@ -637,7 +638,7 @@ def _name(prefix: str, path: Sequence[object]) -> str:
     return ".".join([prefix, *(str(entry).strip("[].'") for entry in path)])
 
 
-def convert(dense: Dense, outputs: list[str]) -> "ModelProto":
+def convert(dense: Dense, outputs: list[str], aliases: Aliases) -> "ModelProto":
     """Returns a `ModelProto` whose inputs are those of `dense`, then its variables."""
     example = dense.example()
     tensors = [example[name] for name in dense.inputs]
@@ -665,7 +666,7 @@ def convert(dense: Dense, outputs: list[str]) -> "ModelProto":
     )
     assert converted is not None
     # The optimizer folds constants, so the variables must have become inputs before it runs.
-    _replace_variables(dense, program, converted.model.graph)
+    _replace_variables(dense, program, converted.model.graph, aliases)
     converted.optimize()
     replace_comparisons(converted.model.graph)
     for node in converted.model.graph.all_nodes():
@@ -742,7 +743,7 @@ def start_session(proto: "ModelProto") -> "InferenceSession":
 
 
 def _replace_variables(
-    dense: Dense, program: torch.export.ExportedProgram, graph: "ir.Graph"
+    dense: Dense, program: torch.export.ExportedProgram, graph: "ir.Graph", aliases: Aliases
 ) -> None:
     """Replaces the initializers that hold dense variables by `float32` inputs of the graph."""
     from onnxscript import ir
@@ -759,6 +760,8 @@ def _replace_variables(
         if not isinstance(tensor, Tensor) or tensor.layout != torch.strided:
             continue
         if (name := names.get(place(tensor))) is None:
+            if old.uses():
+                aliases.check(tensor)
             continue
         if name not in inputs:
             kind = ir.TensorType(ir.DataType.FLOAT)
