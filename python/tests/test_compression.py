@@ -222,3 +222,27 @@ def test_estimate_matches_the_measured_bytes(job, compressed, tmp_path):
         for field in ("received_bytes_per_step", "sent_bytes_per_step"):
             assert estimate[field] == pytest.approx(measured[field], rel=0.2)
     assert report["network"]["exact"]["servers"] > 3 * report["network"]["compressed"]["servers"]
+
+
+@pytest.mark.parametrize("source", ["own", "loader"])
+def test_codes_are_exact_or_refused(compressed, source):
+    model = Model()
+    model.memory = downpour.nn.Embedding("memory", 4)
+    optimizer = compressed.optimizer(model)
+    codes = torch.randint(1000, (len(KEYS), DIM))
+    compressed.table("t").write(KEYS, codes.float())
+
+    def train():
+        batches = [{"t": KEYS}] if source == "own" else compressed.loader(ROWS, SCHEMA, 600)
+        for batch in batches:
+            optimizer.zero_grad()
+            found = model.table(batch["t"]).long()
+            model.memory(found).sum().backward()
+            optimizer.step()
+            assert found.equal(codes[batch["t"]])
+
+    with pytest.raises(downpour.UsageError, match=r"table 't' has whole numbers.*requires_grad_"):
+        train()
+    model.table.requires_grad_(False)
+    optimizer = compressed.optimizer(model)
+    train()

@@ -10,6 +10,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
+from itertools import chain
 from typing import Protocol
 
 import numpy as np
@@ -107,6 +108,8 @@ class Step:
         self._is_batch_inexact = False
         #: The inexact dense values that came for the next step, by name.
         self._step_values: dict[str, Floats] = {}
+        #: The tables that may hold codes, each with its last training lookup.
+        self._possible_codes: dict[str, Request | None] = dict.fromkeys(tables)
 
     @property
     def is_attached(self) -> bool:
@@ -315,6 +318,9 @@ class Step:
                 selections = _pull(native, groups, trains, exact, module.rows_device)
         if trains:
             self._state = State.PUSHED_AND_OPEN if self._is_behind else State.OPEN
+            for request in chain.from_iterable(groups):
+                if request.table in self._possible_codes:
+                    self._possible_codes[request.table] = request
         if trains or torch.is_grad_enabled():
             self._passes.note_forward()
         return selections
@@ -391,6 +397,7 @@ class Step:
             transfer.receive()
         self._mirror.check_before_push(dense)
         self._warn_of_changed_tables()
+        self._require_exact_codes(native)
         self._warn_of_missing_gradients()
         self._report_newly_frozen(native)
         self._mirror.store_exact_buffers(only_cheap=(self.pushes + 1) % _COMPARE_ALL_STEPS != 0)
@@ -494,6 +501,25 @@ class Step:
                 RuntimeWarning,
                 stacklevel=3,
             )
+
+    def _require_exact_codes(self, native: _native.Job) -> None:
+        """Fails if compression has rounded the whole numbers of a table that gets no gradient."""
+        for name, request in list(self._possible_codes.items()):
+            rows = self._tables[name]
+            if rows.gradient is not None:
+                del self._possible_codes[name]
+            elif request and rows.expects_gradient and native.steps_differ_from_model():
+                [(_, _, exact, _)] = native.lookup([[request]], False, True)
+                if not np.array_equal(exact, exact.round()):
+                    del self._possible_codes[name]
+                    continue
+                [(_, _, rounded, _)] = native.lookup([[request]], False, False)
+                if not np.array_equal(exact, rounded):
+                    raise UsageError(
+                        f"table {name!r} has whole numbers and gets no gradient, but compression "
+                        "has rounded them, so they would select other rows as IDs; freeze its "
+                        "module with requires_grad_(False), which keeps them exact"
+                    )
 
     def _warn_of_missing_gradients(self) -> None:
         trainable = [rows for rows in self._tables.values() if rows.parameter.requires_grad]
