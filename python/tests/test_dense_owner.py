@@ -356,3 +356,16 @@ def test_a_last_write_raises_before_a_save_and_after_a_close(cluster, job, tmp_p
         model = nn.ParameterDict({"weights": torch.zeros(2)})
         saved.attach(model)
     assert model["weights"].tolist() == [2, 2]
+
+
+@pytest.mark.parametrize("dense", [SGD(0.1), torch.optim.RAdam])
+def test_a_replaced_layer_raises(job, tmp_path, dense):
+    model = Net()
+    optimizer = job.optimizer(model, dense=dense)
+    last = model.mlp[3]
+    model.mlp[3] = nn.Sequential(last)
+    job.save(tmp_path)
+    model.mlp[3] = copy.deepcopy(last)
+    for action in (lambda: job.save(tmp_path), lambda: train(model, optimizer), job.close):
+        with pytest.raises(downpour.UsageError, match=r"module mlp\.3 has been replaced"):
+            action()

@@ -28,6 +28,7 @@ from downpour._training._step import Step
 from downpour._training._table import Table
 from downpour._training._variables import Definition, MergeRule, Variable
 from downpour._training._whole_tables import WholeTables
+from downpour._training._writes import Layers
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._signature import Outputs
@@ -142,7 +143,10 @@ class AttachedModel:
             self.mirror.add_tensors(module, self.table_of, stored, merge_rules, owns_weights)
         elif merge_rules:
             raise UsageError("buffers: a process group stores the buffers of rank 0; omit this")
-        self.step = Step(self.session, self.mirror, self.embeddings, self.tables, self.items)
+        layers = Layers(module)
+        self.step = Step(
+            self.session, self.mirror, layers, self.embeddings, self.tables, self.items
+        )
         if not self.tables and not self.mirror.parameters:
             raise ValueError("model has no downpour.nn module and no dense weights to share")
 

@@ -27,6 +27,7 @@ from downpour._training._mirror import Mirror
 from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
 from downpour._training._variables import Variable
+from downpour._training._writes import Layers
 from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
 from downpour.nn._rows import EmbeddingModule, TableRows
@@ -69,12 +70,14 @@ class Step:
         self,
         session: Session,
         mirror: Mirror,
+        layers: Layers,
         embeddings: Sequence[EmbeddingModule],
         tables: Mapping[str, TableRows],
         items: SharedItems | None,
     ) -> None:
         self._session = session
         self._mirror = mirror
+        self._layers = layers
         self._embeddings = embeddings
         self._tables = tables
         self._items = items
@@ -395,6 +398,7 @@ class Step:
             if self.owner is not None:
                 self.owner.read(transfer)
             transfer.receive()
+        self._layers.check()
         self._mirror.check_before_push(dense)
         self._warn_of_changed_tables()
         self._require_exact_codes(native)
@@ -584,8 +588,13 @@ class Step:
                 "that while other workers train in synchronous rounds; change it after the save, "
                 "or save after the next step or after job.wait_for_workers()"
             )
-        self._mirror.check_unchanged()
+        self.check_for_lost_writes()
         self.store_buffers()
+
+    def check_for_lost_writes(self) -> None:
+        """Fails if the program has changed the model in a way that the job cannot keep."""
+        self._layers.check()
+        self._mirror.check_unchanged()
 
     @property
     def _is_in_progress(self) -> bool:

@@ -154,10 +154,10 @@ class Worker:
 
 
 def _lost_write(model: AttachedModel) -> UsageError | None:
-    """Returns the error for a change of the servers' weights, which must not prevent the save."""
+    """Returns the error for a change that the job cannot keep, which must not prevent the save."""
     try:
         if model.trains:
-            model.mirror.check_unchanged()
+            model.step.check_for_lost_writes()
     except UsageError as error:
         return error
     return None

@@ -1,10 +1,12 @@
-"""Notices writes to tensors on an accelerator, without waiting for it."""
+"""Notices changes of a model that leave no trace in the version counters of its tensors."""
 
 from collections import defaultdict
 from collections.abc import Sequence
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+
+from downpour.errors import UsageError
 
 
 def _layout(tensors: Sequence[Tensor]) -> list[tuple[torch.device, torch.dtype, int]]:
@@ -14,7 +16,8 @@ def _layout(tensors: Sequence[Tensor]) -> list[tuple[torch.device, torch.dtype, 
 class WriteDetector:
     """Compares tensors with a copy, since a write through `data` leaves no other trace.
 
-    The tensors of a device are joined, so that a comparison takes few kernels.
+    It does not wait for an accelerator. The tensors of a device are joined, so that a comparison
+    takes few kernels.
     """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
@@ -59,3 +62,25 @@ class WriteDetector:
                 parts = self._is_changed[device].split([self._layout[at][2] for at in indices])
                 changed += [at for at, part in zip(indices, parts, strict=True) if part.any()]
         return changed
+
+
+class Layers:
+    """The modules whose parameters a job stores. It would not store those of a replacement."""
+
+    def __init__(self, root: nn.Module) -> None:
+        self._root = root
+        self._modules = {path: own for path, own in root.named_modules() if _has_weights(own)}
+
+    def check(self) -> None:
+        for path, module in self._root.named_modules():
+            if self._modules.get(path, module) is not module and _has_weights(module):
+                raise UsageError(
+                    f"module {path} has been replaced since job.optimizer(), but the job stores "
+                    "the weights of the old one; replace it earlier, or let the workers own the "
+                    "dense weights and copy the values with the module's load_state_dict()"
+                )
+
+
+def _has_weights(module: nn.Module) -> bool:
+    parameters = module.parameters(recurse=False)
+    return any(nn.parameter.is_lazy(weight) or weight.numel() for weight in parameters)
