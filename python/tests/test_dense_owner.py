@@ -369,3 +369,12 @@ def test_a_replaced_layer_raises(job, tmp_path, dense):
     for action in (lambda: job.save(tmp_path), lambda: train(model, optimizer), job.close):
         with pytest.raises(downpour.UsageError, match=r"module mlp\.3 has been replaced"):
             action()
+
+
+def test_a_write_that_is_not_finite_fails_every_save(job, tmp_path):
+    weights, _ = scalars(job)
+    weights.data[0] = -torch.inf
+    for _ in range(2):
+        with pytest.raises(downpour.UsageError, match=r"weights has been given .* not finite"):
+            job.save(tmp_path)
+    weights.data[0] = 1

@@ -475,6 +475,11 @@ class Mirror:
             for weight in self.owned_weights
             if is_assigned[weight]
         }
+        for weight in (weight for weight in assigned if not weight.tensor.isfinite().all()):
+            raise UsageError(
+                f"parameter {weight.path} has been given a value that is not finite, which the job "
+                "cannot store; use finite values, or keep a mask in a buffer"
+            )
         for weight, change in take_weight_changes(assigned, assigned).items():
             self._store.merge_dense(weight.name, change)
         # This brings the digits that earlier changes have rounded, which matter only to one worker.
