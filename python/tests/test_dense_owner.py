@@ -378,3 +378,15 @@ def test_a_write_that_is_not_finite_fails_every_save(job, tmp_path):
         with pytest.raises(downpour.UsageError, match=r"weights has been given .* not finite"):
             job.save(tmp_path)
     weights.data[0] = 1
+
+
+def test_a_new_job_saves_the_state_that_its_optimizer_brings(job, tmp_path):
+    model = nn.Linear(1, 1)
+    brought = torch.optim.Adam(model.parameters())
+    model(torch.ones(1)).backward()
+    brought.step()
+    job.optimizer(model, dense=brought)
+    job.save(tmp_path)
+    later = torch.optim.Adam(model.parameters())
+    job.optimizer(model, dense=later)
+    assert_equal(state_of([later]), state_of([brought]))

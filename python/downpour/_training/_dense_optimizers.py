@@ -150,6 +150,10 @@ class DenseOptimizers:
     def parameters(self) -> list[Tensor]:
         return [parameter for group in self.param_groups for parameter in group["params"]]
 
+    @property
+    def has_state(self) -> bool:
+        return any(optimizer.state for optimizer in self.optimizers)
+
     def has_groups(self, groups: Sequence[Entries]) -> bool:
         """Returns whether both `groups` and those of the optimizers are still the initial ones."""
         own = (group for optimizer in self.optimizers for group in optimizer.param_groups)

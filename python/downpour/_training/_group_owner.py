@@ -142,7 +142,9 @@ class GroupOwner(DenseOwner):
         if content is not None or self.optimizers.version > 0:
             state = None if content is None else cast(State, _packing.unpack(content))
             self.optimizers.load_state(state, self.paths, _wrappers.distributed_like)
-        self._stored_id = self._state_id()
+        # The program may have loaded a state before it gave the optimizers to a new job.
+        is_missing = content is None and self.optimizers.has_state and not self.is_sharded
+        self._stored_id = None if is_missing else self._state_id()
         # Rank 0 must not change the job's copy while another rank reads it.
         self.ranks.exchange(Point.ATTACH)
 

@@ -97,7 +97,7 @@ class AsynchronousOwner(DenseOwner):
         #: Whether a weight has arrived with the change of another worker.
         self._has_met_others = False
         #: The version of the optimizers' state that the job is known to have.
-        self._stored_version = 0
+        self._stored_version: int | None = None
         self._upload_due = 0.0
 
     def load(self) -> None:
@@ -106,7 +106,9 @@ class AsynchronousOwner(DenseOwner):
         if content is not None or self.optimizers.version > 0:
             state = None if content is None else cast(State, _packing.unpack(content))
             self.optimizers.load_state(state, self.paths)
-        self._stored_version = self.optimizers.version
+        # The program may have loaded a state before it gave the optimizers to a new job.
+        is_missing = content is None and self.optimizers.has_state
+        self._stored_version = None if is_missing else self.optimizers.version
         self._upload_due = 0.0
 
     def _require_asynchrony(self) -> None:
