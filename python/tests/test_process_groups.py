@@ -562,3 +562,26 @@ def train_in_bfloat16(cluster, name):
 @pytest.mark.full
 def test_mixed_precision_on_own_batches(ranks, name):
     assert max(ranks.run(train_in_bfloat16, name)) < 0.5
+
+
+def write_after_training(cluster, name, location):
+    _, model = scorers("ddp")
+    job = cluster.job(name, shards=4)
+    job.fit(model, clicks(8), CLICKS, batch_size=4, dense=torch.optim.RAdam)
+    hidden = model.module.hidden
+    for is_new in (False, True):
+        flipped = hidden.bias.data.flip(0)
+        if is_new:
+            hidden.bias = nn.Parameter(flipped)
+        else:
+            hidden.bias.data = flipped
+        if job.is_chief:
+            job.save(location)
+            with cluster.open(name) as opened:
+                stored = downpour.convert(Scorer())
+                opened.attach(stored)
+            assert stored.hidden.bias.equal(flipped)
+
+
+def test_permuted_and_assigned_weights_are_saved(ranks, name, tmp_path):
+    ranks.run(write_after_training, name, tmp_path)

@@ -35,11 +35,15 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def _checksum(tensor: Tensor | None) -> int:
-    """Sums the bits of this rank's elements, because a sum of floats depends on its order."""
+    """Sums the bits of this rank's elements, because a sum of floats depends on its order.
+
+    As in Fletcher's checksum, it sums the running sums, so that it notices a permutation.
+    """
     if tensor is None:
         return 0
     values = _wrappers.local(tensor).to_dense().flatten().contiguous()
-    return int(values.view(_INTEGERS[min(values.element_size(), 8)]).sum())
+    bits = values.view(_INTEGERS[min(values.element_size(), 8)])
+    return int(bits.cumsum(0, dtype=torch.int64).sum())
 
 
 class GroupOwner(DenseOwner):
@@ -71,8 +75,8 @@ class GroupOwner(DenseOwner):
         stored = set(session.native.variables())
         self.mirror.add_tensors(_wrappers.unwrapped(module), tables, stored, {})
         #: FSDP replaces a module's parameters during a forward pass, and at times beyond it.
-        self._weights = {variable: variable.tensor for variable in self.mirror.parameters}
-        self.is_sharded = any(map(_wrappers.is_sharded, self._weights.values()))
+        self._shards = {variable: variable.tensor for variable in self.mirror.parameters}
+        self.is_sharded = any(map(_wrappers.is_sharded, self._shards.values()))
         self._check_workers()
         self.ranks = Ranks()
         self.is_counted_by_leader = False
@@ -90,6 +94,14 @@ class GroupOwner(DenseOwner):
     @property
     def is_leader(self) -> bool:
         return self.ranks.rank == 0
+
+    @property
+    def _weights(self) -> dict[Variable, Tensor]:
+        return {variable: self._weight(variable) for variable in self.mirror.parameters}
+
+    def _weight(self, variable: Variable) -> Tensor:
+        # Without FSDP, only the program replaces a parameter, and the job must get the new one.
+        return self._shards[variable] if self.is_sharded else variable.tensor
 
     def _check_workers(self) -> None:
         rank = torch.distributed.get_rank()
@@ -116,11 +128,11 @@ class GroupOwner(DenseOwner):
             return self.mirror.define(lambda _: OwnedWeight.DEFINITION)
 
     def _gathered(self, variable: Variable) -> Tensor:
-        return _wrappers.whole(self._weights[variable])
+        return _wrappers.whole(self._weight(variable))
 
     def _stored(self, variable: Variable) -> Tensor:
         [values] = self._session.native.read_dense([variable.name])
-        weight = self._weights[variable]
+        weight = self._weight(variable)
         return torch.from_numpy(values).view(weight.shape).to(weight.dtype)
 
     @torch.no_grad()
