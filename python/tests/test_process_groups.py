@@ -7,6 +7,7 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -20,6 +21,7 @@ from support import psctl
 from torch import nn
 
 import downpour
+from downpour._training import _group_owner
 from downpour.optim import SGD
 
 WRAPPERS = ["ddp", "fsdp"]
@@ -585,3 +587,20 @@ def write_after_training(cluster, name, location):
 
 def test_permuted_and_assigned_weights_are_saved(ranks, name, tmp_path):
     ranks.run(write_after_training, name, tmp_path)
+
+
+def store_after_a_warning(cluster, name, warned):
+    run = Counting(cluster, name, "fsdp")
+    run.step(torch.arange(2))
+    with (
+        mock.patch.object(_group_owner, "_SILENT_WAIT_S", 0),
+        mock.patch.object(_group_owner._log, "warning", warned.write_text),
+    ):
+        if not run.job.is_chief:
+            wait_until(warned.exists)
+        run.job.close()
+
+
+def test_rank_0_says_why_it_waits_for_shards(ranks, name, tmp_path):
+    ranks.run(store_after_a_warning, name, tmp_path / "warned")
+    assert "waits for the other ranks' shards" in (tmp_path / "warned").read_text()

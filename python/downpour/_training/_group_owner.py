@@ -6,6 +6,7 @@ the job's checkpoints from the first step on, and lets them go ahead once it has
 
 import logging
 import math
+import threading
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -31,6 +32,8 @@ _log = logging.getLogger("downpour")
 #: The ranks compare their weights and gradients in their first steps, and then at this interval.
 _FIRST_COMPARED_STEPS = 2
 _COMPARE_STEPS = 100
+#: After this time, rank 0 says why it waits for the shards of the other ranks.
+_SILENT_WAIT_S = 30.0
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -180,9 +183,23 @@ class GroupOwner(DenseOwner):
         is_involved = self.is_sharded or self.is_leader
         if is_involved and (self._is_holding or self._stored_id != self._state_id()):
             if self.is_sharded:
-                self.ranks.exchange(Point.STORE)
+                self._meet_to_store()
             self._write()
         _signals.stop_deferring()
+
+    def _meet_to_store(self) -> None:
+        # A rank that waits in one of the model's own operations cannot report the mismatch.
+        message = (
+            "rank 0 waits for the other ranks' shards of the dense weights; save, evaluate and "
+            "export on all ranks, or on rank 0 between optimizer.step() and the loader's next batch"
+        )
+        warning = threading.Timer(_SILENT_WAIT_S, _log.warning, [message])
+        if self.is_leader:
+            warning.start()
+        try:
+            self.ranks.exchange(Point.STORE)
+        finally:
+            warning.cancel()
 
     def _write(self) -> None:
         """Gives the job the state, and lets its checkpoints go ahead."""
