@@ -68,7 +68,8 @@ def _check(optimizer: torch.optim.Optimizer, paths: Paths, tables: Container[int
         if any(key not in paths and key not in tables for key in ids):
             raise UsageError(
                 f"dense: {name} has a parameter outside the model, which the job would not store; "
-                "add it to the model, or give it an optimizer that you step yourself"
+                "create the optimizer after downpour.convert and fully_shard, which replace "
+                "parameters. Add any other to the model, or step it with an optimizer of its own"
             )
 
 
