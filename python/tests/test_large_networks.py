@@ -15,7 +15,7 @@ from transformer_run import DATA, SAMPLES, SAVED_STEPS, SCHEMA, Transformer
 
 import downpour
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 
 
 def run(directory, wrapper, ranks):
