@@ -9,6 +9,7 @@ import pytest
 import torch
 from support import DEVICE, SCHEMA, Net, batches, loss_of, train, twin, write_clicks
 from torch import nn
+from torch.nn.utils import prune
 from torch.optim.swa_utils import AveragedModel
 
 import downpour
@@ -390,3 +391,13 @@ def test_a_new_job_saves_the_state_that_its_optimizer_brings(job, tmp_path):
     later = torch.optim.Adam(model.parameters())
     job.optimizer(model, dense=later)
     assert_equal(state_of([later]), state_of([brought]))
+
+
+def test_a_layer_that_is_pruned_later_raises(job, tmp_path):
+    model = Net()
+    job.optimizer(model, dense=torch.optim.RAdam)
+    prune.l1_unstructured(model.mlp[0], "weight", 0.5)
+    with pytest.raises(downpour.UsageError, match=r"mlp\.0\.weight is no longer a parameter"):
+        job.save(tmp_path)
+    prune.remove(model.mlp[0], "weight")
+    job.save(tmp_path)
