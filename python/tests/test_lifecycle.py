@@ -62,7 +62,9 @@ def unexpired(job, directory):
     return stored(job)
 
 
-@pytest.mark.parametrize("dense", [downpour.optim.SGD(0.1), None])
+@pytest.mark.parametrize(
+    "dense", [downpour.optim.SGD(0.1), torch.optim.RAdam], ids=["servers", "workers"]
+)
 def test_a_table_does_not_expire_while_it_is_frozen(job, tmp_path, dense):
     model = Net()
     optimizer = job.optimizer(model, dense=dense)

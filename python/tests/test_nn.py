@@ -146,7 +146,7 @@ def test_a_repeated_forward_pass_sees_the_same_rows(cluster, job):
     assert module([5]).item() == 9
 
 
-@pytest.mark.parametrize("dense", [SGD(0.1), None])
+@pytest.mark.parametrize("dense", [SGD(0.1), torch.optim.RAdam], ids=["servers", "workers"])
 def test_a_table_can_be_frozen_and_unfrozen(job, dense):
     model = nn.ModuleList([Embedding("t", 2), Embedding("frozen", 2, _freeze=True)])
     optimizer = job.optimizer(model, dense=dense)
