@@ -446,7 +446,10 @@ class Step:
         updates = self._mirror.buffer_updates()
         self._assign_between_rounds()
         self._session.report_overflow(updates)
-        self._load_dense(native.refresh(), Upload())
+        if (values := native.refresh()) is None:
+            # A loop's step stays open, but the program may use the model before the next batch.
+            values = native.read_dense([variable.name for variable in self._mirror.variables])
+        self._load_dense(values, Upload())
 
     def abandon(self) -> None:
         """Ends the step without a push."""
