@@ -145,8 +145,16 @@ def test_buffers_outlast_a_step_without_a_push(cluster, tmp_path, source, worker
         ("own", True, (Step(overflow=(0, "head"), pause=Pause("save")), Step())),
         ("prefetch", True, (Step(), Step(overflow=(1, "head"), resets_buffers=True))),
         ("own", False, (Step(), Step(overflow=(1, "head")))),
+        ("prefetch", True, (Step(overflow=(1, "head"), pause=Pause("predict", 1)), Step())),
     ],
-    ids=["trial", "reset", "overflow before a save", "last step overflows", "rejected step"],
+    ids=[
+        "trial",
+        "reset",
+        "overflow before a save",
+        "last step overflows",
+        "rejected step",
+        "overflow before a prediction",
+    ],
 )
 def test_buffers_do_not_depend_on_the_speed_of_members(
     cluster, tmp_path, source, scales_loss, steps
@@ -162,6 +170,13 @@ def test_buffers_do_not_depend_on_the_speed_of_members(
         has_batch_norm=True,
         buffers=("center", "seen", "peak"),
     )
+    assert Comparison(cluster, tmp_path).verdict(program) == "equal"
+
+
+def test_rounds_wait_until_a_member_has_left_its_loop(cluster, tmp_path):
+    rule = Rule("SGD", {"lr": 0.1})
+    steps = (Step(pause=Pause("predict", 1)), Step(), Step())
+    program = Program((Run(steps, workers=2, shortfall=2),), rule, rule, source="prefetch")
     assert Comparison(cluster, tmp_path).verdict(program) == "equal"
 
 

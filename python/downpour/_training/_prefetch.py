@@ -96,7 +96,8 @@ class Prefetched(Generic[OwnBatch]):
                 ahead.fill(depth + 1)
                 for later in itertools.islice(ahead.batches, announced, None):
                     loop.native.feed(_keys(model, self.ids(later)))
-                if ahead.has_ended:
+                # The end lets synchronous rounds go on, so it waits for the body of the last step.
+                if ahead.has_ended and not ahead.batches:
                     loop.native.feed(None)
                 event = step.receive(loop)
                 if isinstance(event, _native.LoopEnd):
