@@ -69,22 +69,22 @@ class Layers:
 
     def __init__(self, root: nn.Module) -> None:
         self._root = root
-        self._modules = {path: own for path, own in root.named_modules() if _has_weights(own)}
-        self._parameters = [
+        self._layers = {path: own for path, own in root.named_modules() if _has_weights(own)}
+        self._weights = [
             (path, module, path.rpartition(".")[2])
-            for prefix, module in self._modules.items()
+            for prefix, module in self._layers.items()
             for path, _ in module.named_parameters(prefix, recurse=False)
         ]
 
     def check(self) -> None:
         for path, module in self._root.named_modules():
-            if self._modules.get(path, module) is not module and _has_weights(module):
+            if self._layers.get(path, module) is not module and _has_weights(module):
                 raise UsageError(
                     f"module {path} has been replaced since job.optimizer(), but the job stores "
                     "the weights of the old one; replace it earlier, or let the workers own the "
                     "dense weights and copy the values with the module's load_state_dict()"
                 )
-        for path, module, attribute in self._parameters:
+        for path, module, attribute in self._weights:
             # The job's values would no longer reach the parameters from which it is computed.
             if not isinstance(getattr(module, attribute, None), nn.Parameter):
                 raise UsageError(
