@@ -33,8 +33,11 @@ mod wait;
 mod wording;
 
 use std::ffi::OsString;
+use std::num::NonZeroU32;
 use std::process::ExitCode;
 
+use downpour_local::{LocalRank, Rank};
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 /// The module also contains the parameter server, whose memory limit relies on this allocator.
@@ -58,9 +61,26 @@ fn run_program(py: Python<'_>, launcher: Vec<OsString>, args: Vec<OsString>) -> 
 /// Returns the index of this process and, if its launcher states it, the number of processes.
 #[pyfunction]
 fn rank() -> PyResult<(u32, Option<u32>)> {
-    let rank = downpour_local::Rank::from_env();
-    let rank = rank.map_err(|error| pyo3::exceptions::PyValueError::new_err(error.to_string()))?;
+    let rank = Rank::from_env().map_err(invalid_variable)?;
     Ok((rank.index, rank.count))
+}
+
+/// Returns the index of this process among the workers on its machine, and their number.
+#[pyfunction]
+fn local_rank() -> PyResult<(u32, u32)> {
+    let rank = LocalRank::from_env().map_err(invalid_variable)?;
+    Ok((rank.index, rank.count))
+}
+
+/// Returns the index of this worker's GPU among the `gpus` that it sees, and any warning.
+#[pyfunction]
+fn own_gpu(gpus: NonZeroU32) -> PyResult<(u32, Option<String>)> {
+    let rank = LocalRank::from_env().map_err(invalid_variable)?;
+    Ok((rank.gpu(gpus), rank.gpu_warning(gpus)))
+}
+
+fn invalid_variable(error: impl ToString) -> PyErr {
+    PyValueError::new_err(error.to_string())
 }
 
 #[pymodule]
@@ -100,6 +120,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<predict::Model>()?;
     module.add_class::<predict::Recommender>()?;
     module.add_class::<signature::Signature>()?;
+    module.add_function(wrap_pyfunction!(local_rank, module)?)?;
+    module.add_function(wrap_pyfunction!(own_gpu, module)?)?;
     module.add_function(wrap_pyfunction!(rank, module)?)?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;

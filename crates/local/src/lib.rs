@@ -61,7 +61,7 @@ use ports::Port;
 pub use ports::free_port;
 use process::Program;
 pub use process::{Interrupt, Process};
-pub use rank::Rank;
+pub use rank::{LocalRank, Rank};
 pub use secret::Secret;
 pub use share::Share;
 use spawner::Spawner;

@@ -1,4 +1,6 @@
-//! Reads the rank of this process from the variables of its launcher.
+//! Reads the rank of this process from the variables of its launcher, and chooses its GPU.
+
+use std::num::NonZeroU32;
 
 use anyhow::{Context as _, Result};
 
@@ -14,6 +16,18 @@ const LAUNCHERS: [(&str, &str); 8] = [
     ("PET_NODE_RANK", "PET_NNODES"),
     ("JOB_COMPLETION_INDEX", "DOWNPOUR_WORKERS"),
 ];
+
+/// The same within one machine. Slurm states its count in another form, and comes last.
+const LOCAL_LAUNCHERS: [(&str, &str); 5] = [
+    ("DOWNPOUR_LOCAL_WORKER", "DOWNPOUR_LOCAL_WORKERS"),
+    ("LOCAL_RANK", "LOCAL_WORLD_SIZE"),
+    ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+    ("MV2_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_SIZE"),
+    ("MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+];
+
+/// The options with which Slurm shows each task only a part of the node's GPUs.
+const SLURM_BINDINGS: [&str; 2] = ["SLURM_GPUS_PER_TASK", "SLURM_GPU_BIND"];
 
 /// The place of this process among those that a launcher has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,12 +49,84 @@ impl Rank {
     }
 }
 
-fn first_number(names: impl IntoIterator<Item = &'static str>) -> Result<Option<u32>> {
-    for name in names {
-        if let Some(text) = std::env::var(name).ok().filter(|text| !text.is_empty()) {
-            let invalid = || format!("{name} must be a non-negative integer, got {text:?}");
-            return text.parse().ok().map(Some).with_context(invalid);
+/// The place of this process among the workers on its machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalRank {
+    /// The index, from 0. It is 0 without a launcher.
+    pub index: u32,
+    /// The number of workers on this machine, which is at least 1.
+    pub count: u32,
+    /// Whether a scheduler has divided the GPUs, so that this process sees only its part.
+    has_own_gpus: bool,
+}
+
+impl LocalRank {
+    /// Reads the variables of psctl, Spark, Ray, torchrun, MPI or Slurm.
+    ///
+    /// # Errors
+    /// Fails if a variable that applies is not a number.
+    pub fn from_env() -> Result<Self> {
+        let has_own_gpus = variable("DOWNPOUR_OWN_GPUS").is_some_and(|text| text == "1");
+        for (index_name, count_name) in LOCAL_LAUNCHERS {
+            if let Some(index) = number(index_name)? {
+                return Ok(Self::new(index, number(count_name)?, has_own_gpus));
+            }
+        }
+        let index = number("SLURM_LOCALID")?.unwrap_or(0);
+        let node = number("SLURM_NODEID")?.unwrap_or(0);
+        let count = variable("SLURM_STEP_TASKS_PER_NODE").and_then(|list| tasks_on(&list, node));
+        let is_bound = SLURM_BINDINGS.into_iter().any(|name| variable(name).is_some())
+            || variable("SLURM_TRES_PER_TASK").is_some_and(|text| text.contains("gpu"));
+        Ok(Self::new(index, count, has_own_gpus || is_bound))
+    }
+
+    fn new(index: u32, count: Option<u32>, has_own_gpus: bool) -> Self {
+        Self { index, count: count.unwrap_or(0).max(index.saturating_add(1)), has_own_gpus }
+    }
+
+    /// Returns the index of this worker's GPU, among the `gpus` that it sees.
+    #[must_use]
+    pub fn gpu(self, gpus: NonZeroU32) -> u32 {
+        self.index % gpus
+    }
+
+    /// Returns a warning if an earlier worker has the same GPU.
+    #[must_use]
+    pub fn gpu_warning(self, gpus: NonZeroU32) -> Option<String> {
+        let gpu = self.gpu(gpus);
+        let workers = self.count;
+        let noun = if gpus.get() == 1 { "GPU" } else { "GPUs" };
+        (gpu != self.index && !self.has_own_gpus).then(|| {
+            format!(
+                "this machine has {workers} workers and {gpus} {noun}, so this worker shares \
+                 cuda:{gpu} and its memory with another; start one worker for each GPU"
+            )
+        })
+    }
+}
+
+/// Returns the entry for a node from a list of Slurm, in which `2(x3),1` stands for 2, 2, 2, 1.
+fn tasks_on(list: &str, mut node: u32) -> Option<u32> {
+    for entry in list.split(',') {
+        let (tasks, nodes) = entry.trim_end_matches(')').split_once("(x").unwrap_or((entry, "1"));
+        match node.checked_sub(nodes.parse().ok()?) {
+            Some(rest) => node = rest,
+            None => return tasks.parse().ok(),
         }
     }
-    Ok(None)
+    None
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|text| !text.is_empty())
+}
+
+fn number(name: &str) -> Result<Option<u32>> {
+    let Some(text) = variable(name) else { return Ok(None) };
+    let invalid = || format!("{name} must be a non-negative integer, got {text:?}");
+    text.parse().ok().map(Some).with_context(invalid)
+}
+
+fn first_number(names: impl IntoIterator<Item = &'static str>) -> Result<Option<u32>> {
+    names.into_iter().find_map(|name| number(name).transpose()).transpose()
 }

@@ -5,10 +5,12 @@
 //! It looks in the directory `DOWNPOUR_TORCH_LIB` if that is set, and otherwise in the `torch`
 //! package of the `python3` on the `PATH`.
 
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::str::FromStr;
 
+use downpour_local::LocalRank;
 use tch::Device;
 
 use crate::{Error, Result};
@@ -21,7 +23,9 @@ pub enum Choice {
     Cpu,
     /// The GPU with this index.
     Cuda(usize),
-    /// The first GPU if one is usable, otherwise the CPU.
+    /// This worker's GPU, which follows from its index among the workers on its machine.
+    OwnGpu,
+    /// This worker's GPU if CUDA is usable, otherwise the CPU.
     Auto,
 }
 
@@ -35,7 +39,7 @@ impl FromStr for Choice {
         match text.split_once(':') {
             None if text == "cpu" => Ok(Choice::Cpu),
             None if text == "auto" => Ok(Choice::Auto),
-            None if text == "cuda" => Ok(Choice::Cuda(0)),
+            None if text == "cuda" => Ok(Choice::OwnGpu),
             Some(("cuda", number)) if number.parse::<usize>().is_ok() => {
                 Ok(Choice::Cuda(number.parse().unwrap_or_default()))
             }
@@ -53,31 +57,47 @@ impl Choice {
     pub fn device(self) -> Result<Device> {
         match self {
             Choice::Cpu => Ok(Device::Cpu),
-            Choice::Cuda(number) => cuda(number),
-            Choice::Auto => Ok(cuda(0).unwrap_or_else(|error| {
-                tracing::info!("using the CPU: {error}");
-                Device::Cpu
-            })),
+            Choice::Cuda(number) => numbered_gpu(number, count_gpus()?),
+            Choice::OwnGpu => own_gpu(count_gpus()?),
+            Choice::Auto => match count_gpus() {
+                Ok(gpus) => own_gpu(gpus),
+                Err(error) => {
+                    tracing::info!("using the CPU: {error}");
+                    Ok(Device::Cpu)
+                }
+            },
         }
     }
 }
 
-fn cuda(number: usize) -> Result<Device> {
+fn count_gpus() -> Result<NonZeroU32> {
     // LibTorch caches the result of its first CUDA query, so load the library before querying.
     let loaded = load_cuda();
-    let count = tch::Cuda::device_count();
-    if !tch::Cuda::is_available() || count <= 0 {
-        loaded?;
-        return Err(Error::usage(
-            "cuda: libtorch_cuda.so found no GPU; check `nvidia-smi`, or use --device cpu",
-        ));
+    let count = u32::try_from(tch::Cuda::device_count()).ok().and_then(NonZeroU32::new);
+    if let Some(count) = count.filter(|_| tch::Cuda::is_available()) {
+        return Ok(count);
     }
-    if number as i64 >= count {
+    loaded?;
+    Err(Error::usage(
+        "cuda: libtorch_cuda.so found no GPU; check `nvidia-smi`, or use --device cpu",
+    ))
+}
+
+fn numbered_gpu(number: usize, gpus: NonZeroU32) -> Result<Device> {
+    if number >= gpus.get() as usize {
         return Err(Error::usage(format!(
-            "cuda:{number} does not exist: this machine has {count} GPUs, numbered from cuda:0"
+            "cuda:{number} does not exist: this machine has {gpus} GPUs, numbered from cuda:0"
         )));
     }
     Ok(Device::Cuda(number))
+}
+
+fn own_gpu(gpus: NonZeroU32) -> Result<Device> {
+    let rank = LocalRank::from_env().map_err(|error| Error::usage(error.to_string()))?;
+    if let Some(warning) = rank.gpu_warning(gpus) {
+        tracing::warn!("{warning}");
+    }
+    Ok(Device::Cuda(rank.gpu(gpus) as usize))
 }
 
 fn load_cuda() -> Result<()> {
@@ -134,7 +154,7 @@ mod tests {
     #[test]
     fn device_parses_pytorch_syntax() {
         assert_eq!("cuda:3".parse(), Ok(Choice::Cuda(3)));
-        assert_eq!("cuda".parse(), Ok(Choice::Cuda(0)));
+        assert_eq!("cuda".parse(), Ok(Choice::OwnGpu));
         assert_eq!("auto".parse(), Ok(Choice::Auto));
         for invalid in ["gpu", "cuda:", "cuda:-1", "cpu:0", ""] {
             assert!(invalid.parse::<Choice>().unwrap_err().contains("auto"), "{invalid:?}");
