@@ -8,7 +8,9 @@ import sys
 import uuid
 from collections import Counter
 from collections.abc import Iterator
+from types import ModuleType
 
+import devices
 import mlflow_server
 import pytest
 import seaweedfs
@@ -43,8 +45,13 @@ _SLOW_FILES = {
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Starts long files first in a parallel run, so that its processes end at the same time."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if devices.NAME == "cpu":
+        # test_devices.py runs these in another process.
+        on_cuda = [item for item in items if item.get_closest_marker("cuda")]
+        config.hook.pytest_deselected(items=on_cuda)
+        items[:] = [item for item in items if not item.get_closest_marker("cuda")]
+    # Long files start first in a parallel run, so that its processes end at the same time.
     if "PYTEST_XDIST_WORKER" in os.environ:
         sizes = Counter(item.path for item in items)
         items.sort(key=lambda item: (item.path.name not in _SLOW_FILES, -sizes[item.path]))
@@ -74,6 +81,21 @@ def _one_thread() -> None:
         os.environ.pop(name, None)
     for name in [name for name in os.environ if name.startswith("MLFLOW_")]:
         del os.environ[name]
+
+
+@pytest.fixture(autouse=True)
+def _no_hazards_or_races() -> Iterator[None]:
+    yield
+    if devices.stub is not None and (fault := devices.stub.take_faults()):
+        pytest.fail(fault)
+
+
+@pytest.fixture
+def stub() -> ModuleType:
+    """The module `stub_cuda`, for a test that has the marker `cuda`."""
+    if devices.stub is None:
+        pytest.skip("only the CUDA stub counts the calls of the runtime")
+    return devices.stub
 
 
 @pytest.fixture(scope="session")

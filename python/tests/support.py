@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import devices
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -31,9 +32,7 @@ IDS, DIM = 40, 4
 INIT = downpour.init.Normal(std=0.5)
 
 #: The device of `Net`.
-if os.environ.get("DOWNPOUR_TEST_DEVICE") == "fake":
-    import fake_device  # noqa: F401
-DEVICE = torch.device(os.environ.get("DOWNPOUR_TEST_DEVICE", "cpu"))
+DEVICE = torch.device(devices.NAME)
 
 #: The programs of the package. They run the same native module as the tests.
 PROGRAMS = Path(sys.executable).parent

@@ -6,10 +6,7 @@ from support import SCHEMA, Net, assert_follows, batches, loss_of, stored, train
 
 import downpour
 
-pytestmark = [
-    pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no CUDA device"),
-    pytest.mark.device,
-]
+pytestmark = pytest.mark.cuda
 
 
 def test_training_with_grad_scaler_follows_pytorch(job):

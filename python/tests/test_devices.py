@@ -1,12 +1,14 @@
-"""Models on the device that `DOWNPOUR_TEST_DEVICE` names, and the main tests on a fake one."""
+"""Models on the device that `DOWNPOUR_TEST_DEVICE` names, and the main tests on the stub."""
 
 import os
 import subprocess
 import sys
 from pathlib import Path
 
+import devices
 import numpy as np
 import pytest
+import stub_library
 import torch
 from support import DEVICE, SCHEMA, Net, loss_of, train, write_parquet
 from torch import nn
@@ -69,17 +71,18 @@ def test_a_step_takes_four_transfers_and_follows_the_cpu(cluster, job, tmp_path,
         torch.manual_seed(0)
         model = Wide(schema, modules).to(device)
         optimizer = job.optimizer(model, downpour.optim.SGD(0.1), downpour.optim.SGD(0.1))
-        counts = sys.modules["fake_device"].counts if device.type == "fake" else None
-        for step, batch in enumerate(job.loader(path, schema, BATCH, device=device)):
+        is_on_stub = devices.stub is not None and device.type == "cuda"
+        steps = devices.stub.record_steps(optimizer) if is_on_stub else []
+        for batch in job.loader(path, schema, BATCH, device=device):
             assert batch.labels.device.type == device.type and batch.sparse.values().is_cpu
             loss = loss_of(model, batch)
             optimizer.zero_grad()
             loss.backward()
             optimizer.step(loss=loss)
-            if counts is not None:
-                # The second download tells whether the program has set a buffer.
-                assert step == 0 or counts == {"upload": 2, "download": 2}
-                counts.clear()
+        for step in steps[1:]:
+            # The second download tells whether the program has set a buffer.
+            assert (step.uploads, step.downloads, step.pageable) == (2, 2, 0)
+            assert step.waits <= 2, step.wait_sites
         return job.evaluate(path)["logloss"]
 
     with cluster.job(f"{job.name}-on-the-cpu", shards=4) as reference:
@@ -111,10 +114,22 @@ def test_evaluation_gets_batches_where_training_does(job, tmp_path, is_split):
     assert job.evaluate(path)["logloss"] == logloss
 
 
-if DEVICE.type == "cpu":
+@pytest.mark.cpu
+def test_the_stub_supports_the_pytorch_of_the_default_tier():
+    # Otherwise a new version would turn the device tests into one skipped test.
+    pins = Path(__file__).parents[2] / "xtask/requirements/default.txt"
+    assert f"\ntorch=={stub_library.TORCH}" in pins.read_text()
 
-    def test_main_tests_pass_on_a_fake_accelerator():
-        # The device cannot be unregistered, so it gets a process of its own.
-        command = [sys.executable, "-m", "pytest", "-q", "-m", "device and not cpu and not full"]
-        environment = os.environ | {"DOWNPOUR_TEST_DEVICE": "fake"}
-        subprocess.run(command, cwd=Path(__file__).parent, env=environment, check=True)
+
+@pytest.mark.cpu
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("tier", ["not full", pytest.param("full", marks=pytest.mark.full)])
+def test_device_tests_pass_on_the_stub(tier):
+    if reason := stub_library.unmet_requirement():
+        pytest.skip(reason)
+    # The stub must be loaded before PyTorch, so it gets a process of its own.
+    markers = f"(device or cuda) and not cpu and {tier}"
+    command = [sys.executable, "-m", "pytest", "-q", "-m", markers]
+    environment = os.environ | {"DOWNPOUR_TEST_DEVICE": "stub"}
+    status = subprocess.run(command, cwd=Path(__file__).parent, env=environment).returncode
+    assert status == 0 or (tier == "full" and status == pytest.ExitCode.NO_TESTS_COLLECTED)
