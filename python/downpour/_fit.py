@@ -15,14 +15,15 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from downpour import _export
-from downpour._base import _check, _torch_private
+from downpour._base import _check, _gpu, _torch_private
 from downpour._evaluation import _outputs
-from downpour._training import _wrappers
+from downpour._training import _precision, _wrappers
 from downpour._training._groups import DenseSource
 from downpour._training._label_check import LabelCheck
 from downpour._training._loader import Loader, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._optimizer import Optimizer
+from downpour._training._precision import Precision, PrecisionSource
 from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch
@@ -69,6 +70,8 @@ def fit(
     loss: Callable[[Batch], Tensor] | None,
     outputs: Outputs,
     dense: DenseSource | None,
+    precision: PrecisionSource,
+    device: torch.device | str | int | None,
     options: dict[str, object],
 ) -> History:
     for name in options.keys() & {"groups", "lr", "optimizer", "sparse"}:
@@ -84,11 +87,19 @@ def fit(
     schema = getattr(inner, "schema", None) if schema is None else schema
     # The data is read more than once, which the result of `Path.glob` does not allow.
     data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
+    dtype = _precision.parse(precision)
+    device = None if device is None else _gpu.resolve(device)
     optimizer = _own_optimizer(worker.model, module, dense)
+    has_moved = device is not None and _move(module, device)
     if optimizer is None:
         optimizer = new_optimizer(module) if dense is None else new_optimizer(module, dense=dense)
     model = worker.require_model()
-    run = Run(model)
+    if has_moved:
+        # An optimizer of PyTorch moves the state that it loads to the devices of its parameters.
+        optimizer.load_state_dict(optimizer.state_dict())
+    device = model.device if device is None else device
+    casting = Precision(dtype, module, device)
+    run = Run(model, casting)
     is_open_ended = False
     if validation is not None:
         has_no_end = "epochs" not in options and not isinstance(data, Stream)
@@ -98,11 +109,12 @@ def fit(
         is_open_ended = has_no_end and validation.patience is not None
     if is_open_ended:
         options = {"epochs": _EPOCHS_MAX, **options}
-    options = {"device": model.device, **options}
+    options = {"device": device, **options}
     loader = new_loader(data, schema, train=True, validation=validation, **options)
     loader.options = replace(loader.options, has_schema_loss=loss is None)
     loader.look_ahead = 0
     loader.on_validated = run.record_validation
+    loader.validating = casting.autocast
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:
         module.train()
@@ -111,7 +123,7 @@ def fit(
     with closing(iter(loader)) as read, check.watching() if check else nullcontext():
         batches = _export.storing_network(worker, read) if isinstance(data, Stream) else read
         history = run.train(loader, batches, optimizer, check or loss)
-    if check is not None and (warning := check.warning()) is not None:
+    for warning in filter(None, [casting.warning(), check.warning() if check else None]):
         model.native.warn(warning)
     if is_open_ended and not loader.stopped_early and run.validated_epochs == _EPOCHS_MAX:
         _log.warning(
@@ -126,6 +138,20 @@ def fit(
             for batch in islice(Dataset(data, loader.schema, shard=False, skip_malformed=True), 1):
                 model.batch = batch
     return history
+
+
+def _move(module: torch.nn.Module, device: torch.device) -> bool:
+    """Moves a model, unless the program has spread it over devices. Returns whether it has."""
+    devices = {parameter.device for parameter in module.parameters()}
+    if devices == {device} or (len(devices) > 1 and device in devices):
+        return False
+    if _wrappers.replicator(module) is not None or _wrappers.sharded_modules(module):
+        raise UsageError(
+            f"device is {device}, but a model cannot move after DistributedDataParallel or "
+            "fully_shard has wrapped it; move it before that"
+        )
+    module.to(device)
+    return True
 
 
 def _own_optimizer(
@@ -147,8 +173,9 @@ def _own_optimizer(
 class Run:
     """One call of `Job.fit`, which records this worker's losses and validations."""
 
-    def __init__(self, model: AttachedModel) -> None:
+    def __init__(self, model: AttachedModel, precision: Precision) -> None:
         self._step = model.step
+        self._precision = precision
         self._group = model.group
         self._epoch = 0
         self._epochs: dict[int, EpochLoss] = {}
@@ -171,21 +198,22 @@ class Run:
     ) -> History:
         def compute(batch: Batch) -> Tensor:
             optimizer.zero_grad()
-            loss = loss_of(batch)
+            with self._precision.autocast():
+                loss = loss_of(batch)
             # The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
             # A quiet stream consists of such batches.
             share = len(batch) / loader.options.train_options.batch_size
             if self._group is not None and self._group.has_copy:
                 share /= self._group.ranks.size
-            (loss * share).backward()
+            self._precision.scaled(loss * share).backward()
             return loss
 
-        with torch.enable_grad():
+        with torch.enable_grad(), self._precision.suspended():
             for batch in batches:
                 if (loss := self._attempt(loader, compute, batch)) is not None:
-                    optimizer.step(loss=loss)
+                    is_applied = self._precision.step(optimizer, loss)
                     # The step has copied the loss to the host, together with the gradients.
-                    self._record(batch, self._step.last_loss)
+                    self._record(batch, self._step.last_loss if is_applied else None)
         return {
             "train": list(self._epochs.values()),
             "validation": self._validations,
@@ -264,6 +292,11 @@ class SchemaLoss:
     def __call__(self, batch: Batch) -> Tensor:
         self._check_labels(batch)
         results = self._run(batch) if self._kinds else self._run_first(batch)
+        # On a GPU, autocast refuses the cross-entropy of probabilities.
+        with _precision.without_autocast(results.device):
+            return self._mean_loss(batch, results)
+
+    def _mean_loss(self, batch: Batch, results: Tensor) -> Tensor:
         labels = batch.labels.reshape(results.shape).to(results)
         weights = (~labels.isnan()).to(results)
         weights = weights / weights.sum(0).clamp(min=1)

@@ -10,7 +10,7 @@ import torch
 from numpy.typing import ArrayLike
 
 from downpour import _export, _fit, _native
-from downpour._base import _check, _device
+from downpour._base import _check, _gpu
 from downpour._base._signals import is_failure
 from downpour._evaluation import _evaluate, _retrieval
 from downpour._evaluation._progressive import ProgressiveValidation
@@ -25,6 +25,7 @@ from downpour._training._loader import (
 from downpour._training._model import ExportArguments
 from downpour._training._optimizer import Optimizer
 from downpour._training._owner import Ownership, ownership_of
+from downpour._training._precision import PrecisionSource
 from downpour._training._prefetch import BatchIds, OwnBatch, Prefetched, Unfinished
 from downpour._training._table import Table
 from downpour._training._trainer import TrainerSupport
@@ -268,6 +269,8 @@ class Job:
         loss: Callable[[Batch], torch.Tensor] | None = None,
         outputs: Outputs = None,
         dense: DenseSource | None = None,
+        precision: PrecisionSource = None,
+        device: torch.device | str | int | None = None,
         **options: object,
     ) -> _fit.History:
         """Trains a model with the plain loop over `loader` (docs/guides/models.md).
@@ -292,8 +295,13 @@ class Job:
             outputs: For the schema's loss, what the model's results are, as for `evaluate`.
             dense: The rule or optimizer for the dense weights, as for `optimizer`, which must not
                 have been called for this model with another one.
-            **options: Arguments of `loader`, such as `epochs` and `batch_size`. `device` defaults
-                to the model's.
+            precision: "bfloat16" or "float16" to train and validate under autocast, or "float32".
+                The weights keep their dtype, and "float16" scales the loss. Default: that of an
+                enclosing `torch.autocast`, or else the model's (docs/reference/gpus.md#precision).
+            device: Where to move the model and its batches. "cuda" is this worker's own GPU, and
+                "auto" is that GPU if there is one, and otherwise the CPU. Default: where the model
+                is (docs/guides/gpus.md).
+            **options: Arguments of `loader`, such as `epochs` and `batch_size`.
 
         Returns:
             `train` has this worker's `epoch`, `samples` and mean `loss` for each epoch of this
@@ -302,7 +310,8 @@ class Job:
             as in `Loader`. All of them count epochs from 1.
 
         Raises:
-            UsageError: The model's results do not fit the labels.
+            UsageError: The model's results do not fit the labels, or `device` is a missing GPU.
+            NonFiniteError: As for `Optimizer.step`, or if no loss scale helps with "float16".
             DataError: As for `loader`, or if a label is neither binary nor a declared regression.
 
         Examples:
@@ -322,6 +331,8 @@ class Job:
             loss,
             outputs,
             dense,
+            precision,
+            device,
             options,
         )
 
@@ -408,7 +419,7 @@ class Job:
                 always skipped if the model has BatchNorm, which cannot train on it.
             seed: The shuffle seed, which must be the same on all workers.
             device: Where to deliver the numbers, labels and weights, in one transfer with the rows.
-                IDs stay on the CPU, where lookups need them (docs/guides/gpus.md).
+                IDs stay on the CPU, where lookups need them. The names are those of `fit`.
             pipeline_depth: The number of steps in flight. Above 1, communication overlaps with
                 computation, and a step still sees all earlier updates of this worker. Default: as
                 many as hide the round trips, and at most 12 for all workers together.
@@ -455,8 +466,7 @@ class Job:
                 log_every=_check.instance("log_every", log_every, str),
             ),
             drop_last=bool(drop_last),
-            # An empty tensor shows which GPU "cuda" stands for, and that it exists.
-            device=None if device is None else torch.empty(0, device=_device.parse(device)).device,
+            device=None if device is None else _gpu.resolve(device),
             validation=None if validation is None else ValidationOptions.checked(validation),
             check_schema=bool(check_schema),
             progress=progress,

@@ -177,6 +177,8 @@ class DenseOptimizers:
                     optimizer.step()
         finally:
             self.is_stepping = False
+            # Autocast keeps its copy of each weight until the outermost block ends.
+            torch.clear_autocast_cache()
         for group, old in zip(groups, before, strict=True):
             changed = (key for key, value in group.items() if value is not old.get(key))
             self._state_keys[id(group)].update(changed)

@@ -145,6 +145,7 @@ class GroupOwner(DenseOwner):
             module.reshard()
         for variable, weight in self._weights.items():
             weight.copy_(_wrappers.distributed_like(self._stored(variable), weight))
+        torch.clear_autocast_cache()
         self.mirror.forget_changes()
         buffers = [*self.mirror.buffers, *self.mirror.merged_buffers]
         upload = Upload()

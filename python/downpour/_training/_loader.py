@@ -5,7 +5,7 @@ import logging
 import math
 import sys
 from collections.abc import Callable, Generator, Mapping
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any, NoReturn, Protocol, TypedDict, cast
@@ -262,6 +262,8 @@ class Loader:
         self._new_scorer = new_scorer
         #: Receives the metrics of each validation of which this worker was in charge.
         self.on_validated: Callable[[Mapping[str, object]], None] = lambda metrics: None
+        #: Returns the context in which a validation runs.
+        self.validating: Callable[[], AbstractContextManager[None]] = nullcontext
         self.source = source
         self.options = options
         self.train = options.train
@@ -573,7 +575,7 @@ class Loader:
         model.step.store_owned_state()
         self._worker.validation_data = self._validation_data
         try:
-            with model.running_alone():
+            with model.running_alone(), self.validating():
                 metrics = self._evaluate(None if due.id is None else {role: due.id})
         finally:
             self._worker.validation_data = None

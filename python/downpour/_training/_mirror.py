@@ -227,6 +227,8 @@ class Mirror:
         for variable in self.variables:
             variable.mark_as_shared()
         self._watch_served_weights()
+        # Autocast keeps its copy of each weight until the outermost block ends.
+        torch.clear_autocast_cache()
 
     def overwrite(self, values: Sequence[Floats]) -> None:
         """Like `write`, but also forgets what the program has assigned."""
@@ -280,6 +282,7 @@ class Mirror:
             variable.tensor.data.copy_(torch.from_numpy(array).view(variable.tensor.shape))
             variable.written = array
         self._watch_served_weights()
+        torch.clear_autocast_cache()
 
     def _watch_served_weights(self) -> None:
         tensors = [variable.tensor for variable in self.served_weights]

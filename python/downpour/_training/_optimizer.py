@@ -54,6 +54,9 @@ class Optimizer(torch.optim.Optimizer):
     If the workers own the dense weights, `step()` also steps their optimizers. The groups of those
     follow the groups of the tables, and any change of them applies to this worker at no cost.
 
+    Attributes:
+        skips_nonfinite: Whether `Job.optimizer` was given `on_nonfinite="skip"`.
+
     Examples:
         >>> job = cluster.job("descent")
         >>> items = downpour.nn.Embedding("item", 2, init=downpour.init.Constant(1.0))
@@ -76,6 +79,7 @@ class Optimizer(torch.optim.Optimizer):
         skip_nonfinite: bool,
     ) -> None:
         self._model = model
+        self.skips_nonfinite = skip_nonfinite
         sparse = checked_rule("sparse", sparse)
         is_served = model.ownership is Ownership.SERVERS
         rule = checked_rule("dense", dense) if is_served else sparse
@@ -93,8 +97,8 @@ class Optimizer(torch.optim.Optimizer):
         model.step.before_training = self._send_rules
         self._scheduling = Scheduling(self, model.session)
         keep_freed_memory()
-        model.attach_again = partial(self._attach, skip_nonfinite)
-        self._attach(skip_nonfinite)
+        model.attach_again = self._attach
+        self._attach()
 
     def _adopt(self, dense: DenseOptimizers) -> None:
         """Shares the groups of the dense optimizers, so that schedulers and scalers reach them."""
@@ -106,13 +110,13 @@ class Optimizer(torch.optim.Optimizer):
         first, *others = defaults + [optimizer.defaults for optimizer in dense.optimizers]
         self.defaults = {key: first[key] for key in first if all(key in own for own in others)}
 
-    def _attach(self, skip_nonfinite: bool) -> None:
+    def _attach(self) -> None:
         model = self._model
         rules: dict[Member, Definition] = {}
         for group in self._groups:
             for part in group.parts:
                 rules.update(zip(part.members, part.definitions(part.rule), strict=True))
-        model.attach(rules.__getitem__, skip_nonfinite)
+        model.attach(rules.__getitem__, self.skips_nonfinite)
         # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
         model.native.set_lockstep(model.group is not None or model.session.is_lockstep)
         self._send_rates(force=True)
