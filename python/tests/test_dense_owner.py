@@ -221,6 +221,52 @@ def test_the_program_decides_the_options_and_the_owner(job, tmp_path):
         assert model.mlp[3].bias.item() == pytest.approx(before - 0.1, abs=1e-6)
 
 
+@pytest.mark.parametrize("is_restored", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_steps_of_the_servers_end_the_workers_state(job, tmp_path, is_restored):
+    def attached_adam():
+        dense = torch.optim.Adam(model.parameters())
+        return dense, job.optimizer(model, dense=dense)
+
+    model = Net()
+    train(model, attached_adam()[1])
+    owned = job.save(tmp_path)
+    optimizer = job.optimizer(model, dense=SGD(0.1))
+    if is_restored:
+        job.restore(owned)
+    train(model, optimizer)
+    served = job.save(tmp_path)
+    dense, _ = attached_adam()
+    assert not dense.state
+    job.restore(owned)
+    assert len(dense.state) == 4
+    job.restore(served)
+    assert not dense.state
+
+
+@pytest.mark.parametrize("owner", ["workers", "servers"])
+def test_a_dropped_step_does_not_undo_a_write(cluster, job, clicks, tmp_path, owner):
+    job.close()
+    model = Net()
+    validation = downpour.Validation(lambda: {"auc": 0.5}, keep_best=True)
+    with cluster.job(job.name, checkpoints=tmp_path / "best") as job:
+        dense = torch.optim.RAdam if owner == "workers" else SGD(0.1)
+        optimizer = job.optimizer(model, dense=dense)
+        for batch in job.loader(clicks, SCHEMA, 100, validation=validation):
+            loss_of(model, batch).backward()
+        best = copy.deepcopy(model.mlp)
+        for layers in (model.mlp, best):
+            layers[3].bias.data.fill_(7)
+        if owner == "servers":
+            with pytest.raises(downpour.UsageError, match=r"mlp\.3\.bias was changed in place"):
+                optimizer.step()
+            return
+        optimizer.step()
+        assert_equal(model.mlp.parameters(), best.parameters())
+        stored = Net()
+        job_weights(cluster, job, stored)
+        assert_equal(stored.mlp.parameters(), best.parameters())
+
+
 def test_fit_ends_on_the_best_weights_and_their_state(cluster, job, clicks, tmp_path):
     job.close()
     model = Net()

@@ -10,7 +10,7 @@ import threading
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import NoReturn, cast
+from typing import NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -19,9 +19,9 @@ from torch.profiler import record_function
 from downpour._base import _environment, _signals, _torch_private
 from downpour._base._device import Download, Floats, Upload, floats
 from downpour._training import _packing, _wrappers
-from downpour._training._dense_optimizers import DenseOptimizers, Paths, State
+from downpour._training._dense_optimizers import DenseOptimizers, Paths
 from downpour._training._mirror import DenseGroup, Mirror
-from downpour._training._owner import DenseOwner
+from downpour._training._owner import DenseOwner, stored_state
 from downpour._training._process_group import Meeting, Point, Ranks
 from downpour._training._session import Session
 from downpour._training._variables import OwnedWeight, Variable
@@ -154,12 +154,11 @@ class GroupOwner(DenseOwner):
             buffer.write(values, upload)
         upload.send()
         self.mirror.load_exact_buffers(native.read_dense)
-        content = native.optimizer_state()
-        if content is not None or self.optimizers.version > 0:
-            state = None if content is None else cast(State, _packing.unpack(content))
+        state = stored_state(self._session)
+        if state is not None or self.optimizers.version > 0:
             self.optimizers.load_state(state, self.paths, _wrappers.distributed_like)
         # The program may have loaded a state before it gave the optimizers to a new job.
-        is_missing = content is None and self.optimizers.has_state and not self.is_sharded
+        is_missing = state is None and self.optimizers.has_state and not self.is_sharded
         self._stored_id = None if is_missing else self._state_id()
         # Rank 0 must not change the job's copy while another rank reads it.
         self.ranks.exchange(Point.ATTACH)

@@ -25,7 +25,7 @@ from downpour._training._groups import (
     make_groups,
 )
 from downpour._training._model import AttachedModel
-from downpour._training._owner import AsynchronousOwner, DenseOwner, Ownership
+from downpour._training._owner import AsynchronousOwner, DenseOwner, Ownership, drop_stored_state
 from downpour._training._process_group import Point
 from downpour._training._scheduler import Scheduling
 from downpour._training._variables import Definition
@@ -117,6 +117,8 @@ class Optimizer(torch.optim.Optimizer):
             for part in group.parts:
                 rules.update(zip(part.members, part.definitions(part.rule), strict=True))
         model.attach(rules.__getitem__, self.skips_nonfinite)
+        if served := {variable.path for variable in model.mirror.served_weights}:
+            drop_stored_state(model.session, served)
         # An all-reduce of the dense gradients waits for every worker, so none may wait for a slot.
         model.native.set_lockstep(model.group is not None or model.session.is_lockstep)
         self._send_rates(force=True)

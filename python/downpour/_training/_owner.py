@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections.abc import Collection
 from enum import Enum, auto
 from typing import cast
 
@@ -40,6 +41,20 @@ def ownership_of(module: nn.Module) -> Ownership:
     is_wrapped = _wrappers.replicator(module) is not None or _wrappers.sharded_modules(module)
     # A program may wrap its model later. If it never does, the first step fails.
     return Ownership.GROUP if is_wrapped or group_size() > 1 else Ownership.WORKERS
+
+
+def stored_state(session: Session) -> State | None:
+    """Returns the state of the workers' optimizers, if the job has one for any parameter."""
+    content = session.native.optimizer_state()
+    return None if content is None else cast(State, _packing.unpack(content)) or None
+
+
+def drop_stored_state(session: Session, paths: Collection[str]) -> None:
+    """Removes the state of weights that the servers now update, which their steps would outdate."""
+    state = stored_state(session) or {}
+    kept = {path: own for path, own in state.items() if path not in paths}
+    if len(kept) < len(state):
+        session.store_optimizer_state(_packing.pack(kept))
 
 
 class DenseOwner:
@@ -102,12 +117,11 @@ class AsynchronousOwner(DenseOwner):
 
     def load(self) -> None:
         self._require_asynchrony()
-        content = self._session.native.optimizer_state()
-        if content is not None or self.optimizers.version > 0:
-            state = None if content is None else cast(State, _packing.unpack(content))
+        state = stored_state(self._session)
+        if state is not None or self.optimizers.version > 0:
             self.optimizers.load_state(state, self.paths)
         # The program may have loaded a state before it gave the optimizers to a new job.
-        is_missing = content is None and self.optimizers.has_state
+        is_missing = state is None and self.optimizers.has_state
         self._stored_version = None if is_missing else self.optimizers.version
         self._upload_due = 0.0
 

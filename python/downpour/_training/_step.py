@@ -386,6 +386,9 @@ class Step:
         self._is_void = native.drop_step()
         self._passes.note_step()
         self._end(State.READY)
+        # What the program has written since the loop's end is no part of the step.
+        self.check_for_lost_writes()
+        self._mirror.store_weights()
         if (values := native.refresh()) is not None:
             self.overwrite(values)
 
