@@ -1,12 +1,14 @@
 """Limits on the norm of rows, `SparseAdam`, and writes that keep the optimizer state."""
 
 import copy
+from contextlib import ExitStack
 from functools import partial
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from clusters import JOB, KEYS, Cluster, Follower, export, wait_until
 from support import in_two_workers
 from torch import nn
 
@@ -161,6 +163,59 @@ def test_export_applies_the_limit_to_every_row(job, tmp_path):
     [exported] = downpour.load(path).predict({"id": IDS.numpy()}).values()
     np.testing.assert_allclose(exported, rows(job, "id"), atol=0.01)
     assert np.linalg.norm(exported.astype(np.float64), axis=1).max() <= 1
+
+
+class Scored(nn.Module):
+    def __init__(self, table):
+        super().__init__()
+        self.table = table
+
+    def forward(self, key):
+        return self.table(key)[:, 0]
+
+
+@pytest.mark.full
+def test_limit_survives_a_follower_a_restore_and_a_reshard(tmp_path):
+    location = tmp_path / "checkpoints"
+    keys = torch.tensor(KEYS)
+    reference = nn.Embedding.from_pretrained(torch.full([20, DIM], 9.0), False, max_norm=1.0)
+    reference_optimizer = ADAGRAD(reference.parameters())
+    # The last keys never get a row, so the model server must limit their initial values itself.
+    steps = ((ids % 10 + 1, target) for ids, target in batches(100))
+    with Cluster(tmp_path) as cluster, ExitStack() as stack:
+
+        def join():
+            job = cluster.job(location)
+            table = Embedding("embedding", DIM, max_norm=1.0, init=downpour.init.Constant(9.0))
+            return job, table, job.optimizer(Scored(table), ADAGRAD)
+
+        def train_and_follow():
+            data = [next(steps) for _ in range(3)]
+            train(table, optimizer, data)
+            train(reference, reference_optimizer, data)
+            expected = reference(keys).detach()
+            assert_close(job.table("embedding").read(keys), expected)
+            name = job.save()
+            wait_until(follower.counts)
+            follower.catch_up()
+            assert_close(follower.counts(), expected[:, 0])
+            return name
+
+        job, table, optimizer = join()
+        export(job, tmp_path / "model")
+        follower = Follower(tmp_path, location)
+        stack.callback(follower.kill)
+        saved = train_and_follow()
+        train(table, optimizer, [next(steps)])
+        cluster.restore(location, saved)
+        # No program has declared the limit to the restored job yet.
+        with cluster.connection.open(JOB) as reader:
+            assert_close(reader.table("embedding").read(keys), reference(keys))
+        job, table, optimizer = join()
+        train_and_follow()
+        cluster.psctl("job", "reshard", JOB, 5)
+        assert cluster.describe()["shards"] == 5
+        train_and_follow()
 
 
 def test_conflicting_projections_are_refused(job):
