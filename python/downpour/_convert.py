@@ -10,7 +10,8 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 import numpy as np
-from torch import Tensor, nn
+import torch
+from torch import Tensor, UntypedStorage, nn
 
 from downpour._base import _check, _torch_private
 from downpour._job import Job
@@ -22,7 +23,7 @@ from downpour._training._table import Table
 from downpour.errors import UsageError
 from downpour.nn import Embedding, EmbeddingBag
 from downpour.nn._rows import EmbeddingModule
-from downpour.nn._weight import redirect, reject_gradient
+from downpour.nn._weight import note_old_memory, redirect, reject_gradient
 
 _Model = TypeVar("_Model", bound=nn.Module)
 _Plain = nn.Embedding | nn.EmbeddingBag
@@ -40,7 +41,8 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
     on the meta device has no values, and its rows start as `downpour.init.Normal()`.
 
     A new module keeps `num_embeddings`, and has a read-only `weight` with the job's current rows.
-    The replaced parameter stands for that `weight` too.
+    The replaced parameter stands for that `weight` too. Other tensors in its memory, such as an
+    earlier view or state dict, raise a `RuntimeError` when they are used, unless it stays frozen.
 
     Args:
         model: The model, after its constructor has initialized it.
@@ -76,8 +78,10 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
     for path, module in modules.items():
         for parameter in module.parameters(recurse=False):
             users[parameter][path] = module
+    memories = {module: module.weight.untyped_storage() for module in chosen.values()}
+    tenants = _tensors_by_memory(model)
     for path, module in chosen.items():
-        if obstacle := _obstacle(module, users[module.weight], chosen):
+        if obstacle := _obstacle(module, users[module.weight], chosen, tenants[memories[module]]):
             raise ValueError(f"cannot convert {path}, because {obstacle}; add it to `exclude`")
     # That library finds tables by their class, so its penalty never reaches `reject_gradient`.
     if any(type(module).__module__.startswith("torch_rechub.") for module in modules.values()):
@@ -93,10 +97,11 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
     }
     for weight, name in names.items():
         if weight.requires_grad:
-            # Views that were made before this call do not follow the redirection below.
+            # Results that were computed before this call do not follow the redirection below.
             weight.register_hook(partial(reject_gradient, name))
     for module, replacement in replacements.items():
         redirect(module.weight, replacement)
+        note_old_memory(replacement, memories[module])
     for path, module in chosen.items():
         if path:
             parent, _, attribute = path.rpartition(".")
@@ -123,8 +128,24 @@ def _norm_limit(module: nn.Module) -> tuple[object, object] | None:
     return None if module.max_norm is None else (module.max_norm, module.norm_type)
 
 
-def _obstacle(module: _Plain, users: dict[str, nn.Module], chosen: dict[str, _Plain]) -> str | None:
-    """Returns why a replacement would compute something else."""
+def _tensors_by_memory(model: nn.Module) -> dict[UntypedStorage, dict[str, Tensor]]:
+    tensors: dict[UntypedStorage, dict[str, Tensor]] = defaultdict(dict)
+    for path, tensor in (*model.named_parameters(), *model.named_buffers()):
+        if not nn.parameter.is_lazy(tensor) and tensor.layout == torch.strided:
+            tensors[tensor.untyped_storage()][path] = tensor
+    return tensors
+
+
+def _obstacle(
+    module: _Plain,
+    users: dict[str, nn.Module],
+    chosen: dict[str, _Plain],
+    tenants: dict[str, Tensor],
+) -> str | None:
+    """Returns why a replacement would compute something else.
+
+    `users` are the modules that have its weight, and `tenants` the tensors in that weight's memory.
+    """
     if type(module).forward not in (nn.Embedding.forward, nn.EmbeddingBag.forward):
         return f"its class {type(module).__name__} has a forward of its own"
     if list(module.state_dict()) != ["weight"]:
@@ -133,6 +154,9 @@ def _obstacle(module: _Plain, users: dict[str, nn.Module], chosen: dict[str, _Pl
         return "it has hooks"
     if other_users := users.keys() - chosen.keys():
         return f"{min(other_users) or 'the model'} shares its weight"
+    aliases = [path for path, tensor in tenants.items() if tensor is not module.weight]
+    if aliases and any(tensor.requires_grad for tensor in tenants.values()):
+        return f"its weight is not a clone, but in the same memory as {min(aliases)}"
     if module.max_norm is not None and module.norm_type not in (1, 2):
         return f"the servers apply max_norm with a norm_type of 1 or 2, not {module.norm_type}"
     if any(_norm_limit(user) != _norm_limit(module) for user in users.values()):
@@ -166,7 +190,7 @@ def _options(module: nn.Module) -> dict[str, Any]:
     }
 
 
-def _replacement(module: _Plain, name: str, users: Iterable[nn.Module]) -> nn.Module:
+def _replacement(module: _Plain, name: str, users: Iterable[nn.Module]) -> EmbeddingModule:
     kind = Embedding if isinstance(module, nn.Embedding) else EmbeddingBag
     weight = module.weight
     if weight.is_meta:
@@ -177,7 +201,7 @@ def _replacement(module: _Plain, name: str, users: Iterable[nn.Module]) -> nn.Mo
         # Another module trains the row that this one takes for padding.
         new.padding_key = None
     new.num_embeddings = module.num_embeddings
-    return cast(nn.Module, new.requires_grad_(weight.requires_grad).train(module.training))
+    return cast(EmbeddingModule, new.requires_grad_(weight.requires_grad).train(module.training))
 
 
 def to_torch(model: _Model) -> _Model:

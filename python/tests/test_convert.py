@@ -75,7 +75,10 @@ def test_what_cannot_be_kept_is_refused_whole():
     tied = nn.Sequential(nn.Embedding(3, 2), nn.Linear(2, 3))
     tied[1].weight = tied[0].weight
     normed = nn.utils.parametrizations.weight_norm(nn.Embedding(3, 2))
-    for module in (Scaled(3, 2), tied, normed, nn.Embedding(3, 2, max_norm=1, norm_type=3)):
+    aliased = nn.Sequential(nn.Embedding(3, 2), nn.Embedding(3, 2))
+    aliased[1].weight.data = aliased[0].weight.data
+    limited = nn.Embedding(3, 2, max_norm=1, norm_type=3)
+    for module in (Scaled(3, 2), tied, aliased, normed, limited):
         model = nn.Sequential(nn.Embedding(3, 2), module)
         with pytest.raises(ValueError, match=r"cannot convert 1.*exclude"):
             downpour.convert(model)
@@ -140,7 +143,7 @@ def test_attaching_reports_rows_that_differ_from_the_job(job):
 
     trained = plain()
     nn.init.ones_(trained[0].weight)
-    weights = trained.state_dict()
+    weights = copy.deepcopy(trained.state_dict())
     job.optimizer(downpour.convert(trained))
     with pytest.raises(downpour.UsageError, match="has a row for padding_idx"):
         job.attach(downpour.convert(plain()))

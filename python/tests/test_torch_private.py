@@ -3,6 +3,7 @@
 import copy
 import re
 import runpy
+import weakref
 from pathlib import Path
 
 import pytest
@@ -89,6 +90,17 @@ def test_a_tensor_without_storage_shows_what_a_call_writes():
     ones.add_(hollow)
     torch.neg(ones, out=hollow)
     assert [list(map(id, tensors)) for tensors in written] == [[], [id(ones)], [id(hollow)]]
+
+
+def test_forbidden_memory_raises_in_views_and_is_not_freed():
+    # The system takes back so large a block when it is freed, which makes a read crash.
+    tensor = torch.ones(2**24)
+    view = tensor.detach()[1:]
+    array = tensor.numpy()
+    _torch_private.forbid_access(weakref.ref(tensor.untyped_storage())(), "is outdated")
+    with pytest.raises(RuntimeError, match="is outdated"):
+        view.sum()
+    assert array.all()
 
 
 def test_pytree_names_the_leaves():

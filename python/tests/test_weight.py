@@ -162,6 +162,25 @@ def test_the_replaced_parameter_stands_for_the_weight(twins):
             copied.penalized[0].sum()
 
 
+@pytest.mark.parametrize("freeze", [False, True])
+def test_tensors_from_before_convert_never_go_stale(job, freeze):
+    vectors = torch.randn(50, 8)
+    initial = vectors.clone()
+    plain = nn.Embedding.from_pretrained(vectors, freeze)
+    earlier = [vectors, plain.weight[:], plain.weight.data, plain.state_dict()["weight"]]
+    table = downpour.convert(plain)
+    optimizer = job.optimizer(table, RULE)
+    assert table(IDS).equal(initial[IDS])
+    if freeze:
+        assert all(tensor.equal(initial) for tensor in earlier)
+        table.requires_grad_(True)
+        train(table, optimizer)
+    for tensor in earlier:
+        for use in (torch.sum, copy.deepcopy, saved_and_loaded, torch.Tensor.zero_):
+            with pytest.raises(RuntimeError, match=r"'embedding' from before downpour\.convert"):
+                use(tensor.detach())
+
+
 def test_only_the_rows_that_are_needed_are_read(twins, pulled):
     table = twins.table
     weight = table.weight

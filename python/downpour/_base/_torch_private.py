@@ -73,8 +73,16 @@ def without_storage(kind: type[_Tensor], like: Tensor, device: torch.device, err
         tensor: _Tensor = Tensor._make_wrapper_subclass(
             kind, like.shape, like.stride(), like.storage_offset(), dtype=like.dtype, device=device
         )
-        torch._C._set_storage_data_ptr_access_error_msg(tensor.untyped_storage()._cdata, error)
+        forbid_access(tensor.untyped_storage(), error)
     return tensor
+
+
+def forbid_access(storage: torch.UntypedStorage, error: str) -> None:
+    """Makes every read or write of a storage raise a `RuntimeError`, through any of its tensors.
+
+    Nothing public reaches all views of a tensor. The memory stays valid for NumPy's arrays.
+    """
+    torch._C._set_storage_data_ptr_access_error_msg(storage._cdata, error)
 
 
 def written_arguments(

@@ -46,6 +46,7 @@ from downpour.nn._rows import (
     warn_of_initialization,
 )
 from downpour.nn._stamp import Stamp
+from downpour.nn._weight import retire_old_memory
 
 #: The attached models by the `id` of their module. A hook must not hold one, as copies share hooks.
 _models: weakref.WeakValueDictionary[int, "AttachedModel"] = weakref.WeakValueDictionary()
@@ -300,6 +301,7 @@ class AttachedModel:
         results = self.step.lookup(groups, trains, evaluates, module)
         if trains and module.first_parameter.requires_grad:
             self._whole_tables.forget()
+            retire_old_memory(module)
         if trains or (self.trains and self.module.training and torch.is_grad_enabled()):
             for attribute, definition in module.definitions.items():
                 self.tables[definition.name].note_lookup(getattr(module, attribute).requires_grad)

@@ -6,6 +6,7 @@ a write to it can be refused.
 """
 
 import copy
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NoReturn, SupportsIndex, TypeVar
@@ -27,6 +28,11 @@ _aten = torch.ops.aten
 
 #: `repr` shows the values of a view that spans at most this many. PyTorch abbreviates beyond it.
 _PRINTED_VALUES_MAX = 1000
+
+#: For each converted module, the memory of the weight that it has replaced, until that is outdated.
+_old_memory: weakref.WeakKeyDictionary[nn.Module, weakref.ref[torch.UntypedStorage]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 class WeightView(Tensor):
@@ -285,6 +291,26 @@ def redirect(weight: Tensor, replacement: nn.Module) -> None:
         weight.__class__ = _ReplacedWeight
     if isinstance(weight, _ReplacedWeight):
         weight.replacement = replacement
+
+
+def note_old_memory(module: EmbeddingModule, memory: torch.UntypedStorage) -> None:
+    """Takes the memory of the weight that `module` replaces. It is right while that is frozen."""
+    _old_memory[module] = weakref.ref(memory)
+    if module.first_parameter.requires_grad:
+        retire_old_memory(module)
+
+
+def retire_old_memory(module: EmbeddingModule) -> None:
+    """Makes the views of a replaced weight raise an error, because they cannot follow training."""
+    reference = _old_memory.pop(module, None)
+    if reference is not None and (memory := reference()) is not None:
+        _torch_private.forbid_access(
+            memory,
+            f"this tensor shares its memory with the weight of table {_name(module)!r} from before "
+            "downpour.convert, as a view, a state dict or the argument of from_pretrained does, "
+            "and cannot follow the training. Take the module's `weight` after convert, or clone "
+            "the tensor before it to keep the initial values",
+        )
 
 
 def _stand_in(replacement: nn.Module) -> Tensor:
