@@ -6,7 +6,8 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
+use downpour_checkpoint::manifest::DENSE_HOLDER_PROPERTY;
 use downpour_checkpoint::store::Location;
 use downpour_core::id::JobId;
 use downpour_proto::transport::threads;
@@ -25,7 +26,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A new cluster resumes from the job's own location, so one failure is no reason to leave it.
 const FAILURES_PER_LOCATION: u32 = 2;
 
-/// Saves a job whose replicas on this server are frozen. Retries until the deadline, because
+/// Freezes a job's replicas on this server, and saves the job. Retries until the deadline, because
 /// another checkpoint or an election may be in progress.
 pub(crate) async fn save(
     server: &ServerState,
@@ -39,12 +40,14 @@ pub(crate) async fn save(
         job,
         name: name.clone(),
         halftime: deadline - deadline.saturating_duration_since(Instant::now()) / 2,
+        is_frozen: false,
         at_freeze: None,
         locations: Vec::new(),
         failures: BTreeMap::new(),
         last_failed: String::new(),
-        is_taken_over: false,
+        is_hopeless: false,
     };
+    prolong_barriers(server, job, true);
     let mut cause = anyhow!("the checkpoint is still in progress; raise --save-timeout-ms");
     while let Ok(step) = timeout_at(deadline, saving.step()).await {
         match step {
@@ -52,15 +55,30 @@ pub(crate) async fn save(
             Ok(false) => {}
             Err(error) => cause = error,
         }
-        if saving.is_taken_over && saving.locations.is_empty() {
+        if saving.is_hopeless {
             break;
         }
         sleep(POLL_INTERVAL).await;
     }
+    prolong_barriers(server, job, false);
     Err(cause.context(format!(
         "stopped with the last replicas of job {name:?} unsaved, so their updates since the last \
          checkpoint are lost"
     )))
+}
+
+/// Makes the job's replicas on this server defer all pushes.
+pub(crate) fn freeze(server: &ServerState, job: JobId) {
+    for replica in server.all().iter().filter(|replica| replica.key.job == job) {
+        let _shard = replica.shard.lock();
+        replica.frozen.store(true, Ordering::Relaxed);
+    }
+}
+
+fn prolong_barriers(server: &ServerState, job: JobId, prolongs: bool) {
+    for replica in server.all().iter().filter(|replica| replica.key.job == job) {
+        replica.prolongs_barrier.store(prolongs, Ordering::Relaxed);
+    }
 }
 
 /// Tells the coordinators that the job's frozen replicas on this server accept no more pushes.
@@ -92,6 +110,7 @@ struct FinalSave<'a> {
     name: String,
     /// When a checkpoint from before the freeze has to make way.
     halftime: Instant,
+    is_frozen: bool,
     /// The job's checkpoints when the coordinators learned of the freeze.
     at_freeze: Option<v1::JobCheckpoints>,
     /// The locations to try, the preferred one first.
@@ -99,18 +118,25 @@ struct FinalSave<'a> {
     failures: BTreeMap<String, u32>,
     /// The newest failed checkpoint that `failures` includes.
     last_failed: String,
-    /// Whether another cluster has taken over one of the job's locations.
-    is_taken_over: bool,
+    /// Whether the last error would come again.
+    is_hopeless: bool,
 }
 
 impl FinalSave<'_> {
     /// Looks at the job once, and starts or cancels a checkpoint. Returns true when the server may
     /// exit. Any checkpoint that started after the freeze will do, whichever process requested it.
     async fn step(&mut self) -> anyhow::Result<bool> {
+        if !self.is_frozen {
+            self.let_group_store().await?;
+            freeze(self.server, self.job);
+            self.is_frozen = true;
+        }
         if self.at_freeze.is_none() {
             report_stopped(self.server, self.job).await?;
+            prolong_barriers(self.server, self.job, false);
         }
         let Some(status) = self.status().await? else { return Ok(true) };
+        let obstacle = dense_obstacle(&status);
         let now = status.checkpoints.unwrap_or_default();
         let Some(at_freeze) = &self.at_freeze else {
             self.locations = locations(&now, &self.server.process.config.save_to).await;
@@ -134,10 +160,10 @@ impl FinalSave<'_> {
             return Ok(true);
         }
         self.locations.retain(|uri| now.location(uri).is_none_or(|known| !known.taken_over));
-        self.is_taken_over = now.locations.iter().any(|location| location.taken_over);
         if self.locations.is_empty() {
+            self.is_hopeless = now.locations.iter().any(|location| location.taken_over);
             ensure!(
-                !self.is_taken_over,
+                !self.is_hopeless,
                 "another cluster has taken over the job's checkpoint location; delete such a job \
                  before its servers stop, or start them with --save-to"
             );
@@ -147,6 +173,10 @@ impl FinalSave<'_> {
                  servers with --save-to to keep such jobs"
             );
             return Ok(true);
+        }
+        if let Some(obstacle) = obstacle {
+            self.is_hopeless = true;
+            bail!(obstacle);
         }
         if let Some(failed) = now.failed.as_ref().filter(|new| new.checkpoint > self.last_failed) {
             self.last_failed.clone_from(&failed.checkpoint);
@@ -167,6 +197,24 @@ impl FinalSave<'_> {
         failure.map_or(Ok(false), |failure| Err(anyhow!("{}", failure.problem)))
     }
 
+    /// Fails while a process group has the job's dense weights, and asks it for them with a
+    /// checkpoint. A frozen replica would accept neither its current step nor those weights.
+    async fn let_group_store(&mut self) -> anyhow::Result<()> {
+        let Some(status) = self.status().await?.filter(has_live_holder) else { return Ok(()) };
+        let now = status.checkpoints.unwrap_or_default();
+        if self.locations.is_empty() {
+            self.locations = locations(&now, &self.server.process.config.save_to).await;
+        }
+        self.locations.retain(|uri| now.location(uri).is_none_or(|known| !known.taken_over));
+        if self.locations.is_empty() {
+            return Ok(());
+        }
+        if now.open.is_none() {
+            self.start().await?;
+        }
+        bail!("a process group has not stored its dense weights yet; raise --save-timeout-ms")
+    }
+
     fn log_saved(&self, v1::EndedCheckpoint { uri, checkpoint, .. }: &v1::EndedCheckpoint) {
         info!(job = self.name, checkpoint, uri, "saved the last replicas");
         if let Some(own) = self.locations.first().filter(|own| *own != uri) {
@@ -178,7 +226,7 @@ impl FinalSave<'_> {
     async fn status(&self) -> anyhow::Result<Option<v1::JobStatus>> {
         let call = self.server.process.coordinators.call(CALL_TIMEOUT, |mut client| async move {
             let brief_job = self.name.clone();
-            client.get_cluster(v1::GetClusterRequest { brief_job, with_sessions: false }).await
+            client.get_cluster(v1::GetClusterRequest { brief_job, with_sessions: true }).await
         });
         let cluster = call.await.map_err(message).context("cannot reach a coordinator")?;
         let mut jobs = cluster.into_inner().jobs.into_iter();
@@ -221,6 +269,25 @@ impl FinalSave<'_> {
         });
         cancel.await.map(drop).map_err(message).context("cannot cancel a checkpoint")
     }
+}
+
+/// Returns true if a process group has newer dense weights than the servers, and still runs.
+fn has_live_holder(status: &v1::JobStatus) -> bool {
+    let holder = status.properties.get(DENSE_HOLDER_PROPERTY);
+    let holder = holder.and_then(|holder| holder.parse::<u64>().ok());
+    status.sessions.iter().any(|open| Some(open.session) == holder)
+}
+
+/// Returns why the dense weights of a job with frozen replicas cannot get into a checkpoint.
+fn dense_obstacle(status: &v1::JobStatus) -> Option<&'static str> {
+    let obstacle = if has_live_holder(status) {
+        "a process group has begun a step just as this server stopped, and cannot store its dense \
+         weights; run its program again, which returns to the last checkpoint"
+    } else {
+        "a process group has ended without storing its dense weights; run its program again, \
+         which returns to the last checkpoint"
+    };
+    status.properties.contains_key(DENSE_HOLDER_PROPERTY).then_some(obstacle)
 }
 
 /// Returns the location of the job's schedule, `save_to`, and then the job's other locations. Those

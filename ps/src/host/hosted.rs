@@ -46,6 +46,9 @@ pub(crate) struct Hosted {
     pub(crate) ramp: OnceLock<SharedRamp>,
     /// Set, under the lock, when the server saves the shard before it stops. Defers all pushes.
     pub(crate) frozen: AtomicBool,
+    /// Keeps workers at a checkpoint's barrier until the coordinators know that this replica is
+    /// frozen. A process group could not be saved again after its next step had begun.
+    pub(crate) prolongs_barrier: AtomicBool,
     /// True while a task drives the shard's promotion.
     pub(crate) promoting: AtomicBool,
     /// True while a task removes a replica from the in-sync set.
@@ -109,6 +112,7 @@ impl Hosted {
             clocks: watch::Sender::new(()),
             ramp: OnceLock::new(),
             frozen: AtomicBool::new(false),
+            prolongs_barrier: AtomicBool::new(false),
             promoting: AtomicBool::new(false),
             shrinking: AtomicBool::new(false),
             transferring: AtomicBool::new(false),

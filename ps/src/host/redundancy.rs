@@ -16,7 +16,7 @@ use downpour_proto::v1;
 use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use crate::host::final_save::{report_stopped, save};
+use crate::host::final_save::{freeze, report_stopped, save};
 use crate::host::server_state::ServerState;
 
 /// A peer that does not respond to a ping within this time is assumed to lose its replicas.
@@ -53,8 +53,8 @@ pub(crate) fn check(server: &ServerState) -> Result<(), String> {
 
 /// Checkpoints every job that has a shard whose last replica is on this server.
 ///
-/// Pushes to those jobs are answered with a retryable error from now on, so the checkpoint contains
-/// every acknowledged push, and clients continue without a rollback once the shards are restored.
+/// Pushes to those jobs are first answered with a retryable error, so the checkpoint contains every
+/// acknowledged push, and clients continue without a rollback once the shards are restored.
 ///
 /// # Errors
 /// A checkpoint did not complete within `save_timeout_ms`.
@@ -62,7 +62,7 @@ pub(crate) async fn save_last_replicas(server: &Arc<ServerState>) -> anyhow::Res
     let deadline = Instant::now() + Duration::from_millis(server.process.config.save_timeout_ms);
     // Other servers may fail during a save, which puts further jobs at risk.
     loop {
-        let jobs = freeze_jobs_at_risk(server, &survivors(server).await);
+        let jobs = jobs_at_risk(server, &survivors(server).await);
         if jobs.is_empty() {
             stop_all_replicas(server).await;
             return Ok(());
@@ -78,7 +78,9 @@ pub(crate) async fn save_last_replicas(server: &Arc<ServerState>) -> anyhow::Res
 /// coordinators would expect one of these replicas to accept pushes, and take its end for a loss.
 async fn stop_all_replicas(server: &ServerState) {
     let jobs = BTreeSet::from_iter(server.all().iter().map(|replica| replica.key.job));
-    freeze(server, &jobs);
+    for &job in &jobs {
+        freeze(server, job);
+    }
     let reports = jobs.into_iter().map(|job| report_stopped(server, job));
     _ = timeout(REPORT_TIMEOUT, join_all(reports)).await;
 }
@@ -101,8 +103,8 @@ async fn survivors(server: &ServerState) -> BTreeSet<ServerRef> {
     join_all(pings).await.into_iter().flatten().collect()
 }
 
-/// Stops pushes to the jobs that would lose updates if this server exited now, and returns them.
-fn freeze_jobs_at_risk(server: &ServerState, survivors: &BTreeSet<ServerRef>) -> BTreeSet<JobId> {
+/// Returns the jobs that would lose updates if this server exited now.
+fn jobs_at_risk(server: &ServerState, survivors: &BTreeSet<ServerRef>) -> BTreeSet<JobId> {
     let replicas = server.all();
     let mut jobs = BTreeSet::new();
     for replica in replicas.iter().filter(|replica| !replica.frozen.load(Ordering::Relaxed)) {
@@ -121,15 +123,7 @@ fn freeze_jobs_at_risk(server: &ServerState, survivors: &BTreeSet<ServerRef>) ->
             jobs.insert(view.job);
         }
     }
-    freeze(server, &jobs);
     jobs
-}
-
-fn freeze(server: &ServerState, jobs: &BTreeSet<JobId>) {
-    for replica in server.all().iter().filter(|replica| jobs.contains(&replica.key.job)) {
-        let _shard = replica.shard.lock();
-        replica.frozen.store(true, Ordering::Relaxed);
-    }
 }
 
 #[cfg(test)]
@@ -149,7 +143,7 @@ mod tests {
                 host.with(&host.all()[0], |shard| shard.on_route(&route(1, 3, 1, &[1])));
             }
             let survivors = BTreeSet::from_iter(responds.then_some(server(2)));
-            assert_eq!(freeze_jobs_at_risk(&host, &survivors).len(), jobs);
+            assert_eq!(jobs_at_risk(&host, &survivors).len(), jobs);
         }
     }
 }

@@ -3,12 +3,19 @@
 //! The ranks keep the dense weights among themselves, so the servers' copy is stale from the first
 //! step on. Rank 0 announces that, and lets a checkpoint go ahead once it has stored them.
 
+use std::time::{Duration, Instant};
+
 use downpour_client::WorkGuard;
 use downpour_core::cluster::checkpoint::{BarrierState, JobRequests, Rollback};
+use downpour_core::id::ShardId;
 use downpour_model::properties::DENSE_HOLDER;
+use downpour_proto::v1;
 
 use crate::Result;
 use crate::job::Job;
+
+/// How often rank 0 asks whether a stopped shard is back.
+const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The job as a rank of a process group sees it. Returned by [`Job::join_group`].
 pub struct Group {
@@ -40,17 +47,18 @@ impl Job {
 
 impl Group {
     /// Makes checkpoints wait for [`Group::release`]. Rank 0 calls this before any rank pushes. It
-    /// waits while the job is paused or is being saved.
+    /// waits while the job is paused or is being saved, and while a server restarts.
     ///
     /// # Errors
-    /// Fails if the coordinators are unreachable or the session has ended.
+    /// Fails if the coordinators are unreachable, the session has ended, or a stopped shard does
+    /// not return within the job's timeout.
     pub fn hold(&mut self) -> Result<()> {
         if self.hold.is_some() {
             return Ok(());
         }
         let session = self.job.session();
         self.wait_until(|requests| !requests.paused)?;
-        let guard = self.job.cluster().block_on_interruptible(session.hold_barriers())?;
+        let guard = self.start_work()?;
         let rollbacks = session.state().view.requests.rollbacks.clone();
         self.job.connection().properties().set(DENSE_HOLDER, Some(&session.id().0))?;
         self.hold = Some(Hold { _guard: guard, rollbacks });
@@ -91,6 +99,34 @@ impl Group {
     /// Fails if the best checkpoint cannot be restored.
     pub fn follow_best_model(&self) -> Result<()> {
         self.job.checkpointer().follow_best_model()
+    }
+
+    /// Waits for the end of a barrier, and until no shard has a stopped primary. A step could not
+    /// end without that shard, and no other server could save the job in the meantime.
+    fn start_work(&self) -> Result<WorkGuard> {
+        let cluster = self.job.cluster();
+        let mut stopped_since = None;
+        loop {
+            let guard = cluster.block_on_interruptible(self.job.session().hold_barriers())?;
+            let checkpoints = self.job.connection().status()?.checkpoints.unwrap_or_default();
+            let Some(stopped) = checkpoints.stopped.iter().find(|shard| self.is_down(shard)) else {
+                return Ok(guard);
+            };
+            drop(guard);
+            let timeout = self.job.session().deadline();
+            if stopped_since.get_or_insert_with(Instant::now).elapsed() > timeout {
+                let last = format!("the server of shard {} has stopped", stopped.shard);
+                let what = "begin a step of the process group";
+                return Err(downpour_client::Error::Deadline { what, timeout, last }.into());
+            }
+            std::thread::sleep(STOPPED_POLL_INTERVAL);
+        }
+    }
+
+    fn is_down(&self, stopped: &v1::StoppedShard) -> bool {
+        let state = self.job.session().state();
+        let primary = state.view.route(ShardId(stopped.shard)).and_then(|route| route.primary);
+        primary.is_none_or(|primary| stopped.incarnations.contains(&primary.incarnation.0))
     }
 
     fn wait_until(&self, condition: impl Fn(&JobRequests) -> bool) -> Result<()> {

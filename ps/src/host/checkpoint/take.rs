@@ -11,6 +11,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
@@ -117,6 +118,9 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
             |hosted: &Hosted| (hosted.key, hosted.shard.lock().epoch(), spec.checkpoint.clone());
         let mut due = primaries(&server, &view);
         due.retain(|hosted| !done.contains(&part(hosted)));
+        if spec.barrier == BarrierState::Complete {
+            due.retain(|hosted| !hosted.prolongs_barrier.load(Ordering::Relaxed));
+        }
         if !due.is_empty() {
             // A previous primary may already have stored these shards.
             let stored = report(&server, job, &spec.checkpoint, Vec::new()).await;
