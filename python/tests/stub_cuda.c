@@ -30,8 +30,8 @@ enum { BYTES_PER_NS = 25, COPY_NS = 8000, KERNEL_NS = 3000 };
 
 // stub_library.py has the same fields.
 struct {
-    int64_t launches, replays, products, uploads, downloads, pageable, bytes, waits, hazards, races;
-    int64_t contexts, waited_ns, hidden_ns;
+    int64_t launches, replays, products, uploads, downloads, pageable, bytes, waits, stalls;
+    int64_t hazards, races, contexts, waited_ns, hidden_ns;
     int64_t product_ns, launch_ns, skips_values;
     void (*on_wait)(void);
     void (*on_captured_copy)(void *to, void *from, size_t size, int kind);
@@ -58,6 +58,19 @@ static int fail(int error) { return last_error = error; }
         if (!*stub.first_fault) snprintf(stub.first_fault, sizeof stub.first_fault, __VA_ARGS__); \
     } while (0)
 
+// A program without Python gets the library through LD_PRELOAD, and reports to this file.
+__attribute__((destructor)) static void write_report(void) {
+    const char *path = getenv("STUB_CUDA_REPORT");
+    FILE *file = path && stub.contexts ? fopen(path, "w") : NULL;
+    if (!file) return;
+    fprintf(file,
+            "{\"launches\": %ld, \"uploads\": %ld, \"downloads\": %ld, \"pageable\": %ld, "
+            "\"bytes\": %ld, \"waits\": %ld, \"hazards\": %ld, \"races\": %ld}\n",
+            stub.launches, stub.uploads, stub.downloads, stub.pageable, stub.bytes, stub.waits,
+            stub.hazards, stub.races);
+    fclose(file);
+}
+
 // Time
 
 static pthread_t main_thread;
@@ -69,6 +82,13 @@ __attribute__((constructor)) static void find_main_thread(void) {
 }
 
 static bool is_main_thread(void) { return pthread_equal(pthread_self(), main_thread); }
+
+// The main thread is blocked while the autograd threads run the backward pass.
+static bool blocks_main_thread(void) {
+    char name[16] = "";
+    pthread_getname_np(pthread_self(), name, sizeof name);
+    return is_main_thread() || !strncmp(name, "pt_autograd", strlen("pt_autograd"));
+}
 
 static int64_t main_cpu_ns(void) {
     struct timespec time;
@@ -159,6 +179,8 @@ typedef struct {
     bool is_used, is_capturing;
     // The time at which the stream is idle, by `stub_now`.
     int64_t idle_at;
+    // The number of its latest kernel.
+    int64_t last_launch;
     Clock clock;
     Access *newest_access;
     Copy *first_copy, *last_copy;
@@ -176,7 +198,7 @@ typedef struct {
     int64_t other_ns, products;
 } Graph;
 
-static Stream default_streams[DEVICES], *streams[STREAMS];
+static Stream default_streams[DEVICES], *streams[STREAMS], *last_launched;
 static int stream_count;
 static Clock host_clock;
 static struct {
@@ -284,11 +306,16 @@ static bool is_restricted(void) {
 
 static int wait_for(const Clock *clock, int64_t time) {
     if (is_restricted()) return fail(cudaErrorStreamCaptureUnsupported);
-    stub.waits++;
-    if (stub.on_wait) stub.on_wait();
     observe(clock);
+    if (!blocks_main_thread()) return cudaSuccess;
+    stub.waits++;
+    if (last_launched) {
+        int index = last_launched->index;
+        stub.stalls += clock->ended[index] >= last_launched->last_launch;
+    }
+    if (stub.on_wait) stub.on_wait();
     int64_t remaining = time - stub_now();
-    if (remaining > 0 && is_main_thread()) stub.waited_ns += remaining;
+    if (remaining > 0) stub.waited_ns += remaining;
     return cudaSuccess;
 }
 
@@ -306,8 +333,12 @@ static int launch(void *handle, int64_t other_ns, int64_t products) {
     if (stream->is_capturing) {
         capture.graph->products += products;
     } else {
+        pthread_mutex_lock(&lock);
         stub.launches++;
         stub.products += products;
+        stream->last_launch = issue(stream);
+        last_launched = stream;
+        pthread_mutex_unlock(&lock);
         other_ns += products * stub.product_ns;
     }
     occupy(stream, other_ns);
@@ -436,11 +467,13 @@ int cudaPointerGetAttributes(struct cudaPointerAttributes *attributes, char *add
     return cudaSuccess;
 }
 
-// Short downloads are taken for flags, and the others for gradients.
+// Gradients get small numbers. Flags, which travel before or after them, must be zero.
 static void make_up_values(float *values, size_t size) {
+    enum { MARGIN = 256 };
     hide(true);
-    for (size_t index = 0; index < size / sizeof(float); index++) {
-        values[index] = size < 64 ? 0 : 1e-6f * ((int)(index % 31) - 15);
+    memset(values, 0, size);
+    for (size_t index = MARGIN; index + MARGIN < size / sizeof(float); index++) {
+        values[index] = 1e-6f * ((int)(index % 31) - 15);
     }
     hide(false);
 }
@@ -472,7 +505,7 @@ int cudaMemcpyAsync(char *to, char *from, size_t size, int kind, void *handle) {
     bool is_pinned = owner_of(is_upload ? from : to) == PINNED;
     if (stream->is_capturing) {
         if (!is_pinned) return fail(cudaErrorStreamCaptureUnsupported);
-        if (!is_in_operator) stub.on_captured_copy(to, from, size, kind);
+        if (!is_in_operator && stub.on_captured_copy) stub.on_captured_copy(to, from, size, kind);
         return cudaSuccess;
     }
     ++*(is_upload ? &stub.uploads : &stub.downloads);

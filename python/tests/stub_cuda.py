@@ -61,8 +61,10 @@ class Activity:
     #: The uploads and downloads that do not use pinned memory.
     pageable: int = 0
     bytes: int = 0
-    #: Calls that make the host wait for the device.
+    #: Calls that make the main thread wait for the device, also in the backward pass.
     waits: int = 0
+    #: The waits that include the latest kernel, so that the device runs out of work.
+    stalls: int = 0
     #: Uploads whose source was changed while they were in flight.
     hazards: int = 0
     #: Accesses to memory that another stream may be using, or that was freed.

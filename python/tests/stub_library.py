@@ -35,6 +35,7 @@ class State(ctypes.Structure):
         ("pageable", ctypes.c_int64),
         ("bytes", ctypes.c_int64),
         ("waits", ctypes.c_int64),
+        ("stalls", ctypes.c_int64),
         ("hazards", ctypes.c_int64),
         ("races", ctypes.c_int64),
         # A bit for each GPU that the process has used.
@@ -74,7 +75,8 @@ def unmet_requirement() -> str | None:
     return None
 
 
-def _compile() -> Path:
+def build() -> Path:
+    """Compiles the library if necessary, and returns its path."""
     folder = _CACHE / hashlib.sha256(_SOURCE.read_bytes()).hexdigest()[:12]
     library = folder / "libcuda.so.1"
     if library.exists():
@@ -99,7 +101,7 @@ def load() -> ctypes.PyDLL:
         raise ImportError("stub_cuda must be imported before torch")
     if reason := unmet_requirement():
         raise ImportError(reason)
-    library = ctypes.PyDLL(_compile(), ctypes.RTLD_GLOBAL)
+    library = ctypes.PyDLL(build(), ctypes.RTLD_GLOBAL)
     address, size = ctypes.c_void_p, ctypes.c_size_t
     library.stub_now.restype = ctypes.c_int64
     library.stub_enter.argtypes = [ctypes.c_bool, ctypes.c_char_p]

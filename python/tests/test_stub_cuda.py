@@ -1,5 +1,7 @@
 """The stub finds the mistakes that the other device tests rely on it to find."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import torch
 
@@ -25,6 +27,26 @@ def test_transfers_and_waits_are_counted(stub):
         assert total.sum().item() == 2 * SIZE
     assert (seen.uploads, seen.downloads, seen.pageable, seen.waits) == (2, 1, 1, 2)
     assert [site.partition(":")[0] for site in seen.wait_sites] == ["test_stub_cuda.py"] * 2
+
+
+def test_only_a_wait_for_the_latest_kernel_is_a_stall(stub):
+    events = []
+    for _ in range(2):
+        torch.ones(SIZE, device="cuda")
+        events.append(torch.cuda.current_stream().record_event())
+    for event, stalls in zip(events, (0, 1), strict=True):
+        with stub.record() as seen:
+            event.synchronize()
+        assert (seen.waits, seen.stalls) == (1, stalls)
+
+
+def test_waits_count_in_the_backward_pass_but_not_in_other_threads(stub):
+    values = torch.ones(SIZE, device="cuda", requires_grad=True)
+    values.register_hook(lambda _: torch.cuda.synchronize())
+    with stub.record() as seen, ThreadPoolExecutor() as pool:
+        pool.submit(torch.cuda.synchronize).result()
+        values.sum().backward()
+    assert seen.waits == 1
 
 
 def test_a_download_arrives_only_with_a_wait(stub):
