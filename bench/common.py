@@ -119,6 +119,24 @@ def local_cluster(*flags, programs=PROGRAMS):
         yield nodes["coordinators"][0]["address"], [server["pid"] for server in nodes["servers"]]
 
 
+def process_family():
+    """Returns the IDs of this process and its descendants."""
+    parents = {}
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            parents[int(path.parent.name)] = int(path.read_text().rpartition(")")[2].split()[1])
+    family = {os.getpid()}
+    while children := {pid for pid, parent in parents.items() if parent in family} - family:
+        family |= children
+    return family
+
+
+def process_cpu_ns(pid):
+    """Returns the CPU time of a process, including its threads that have ended."""
+    # Python lacks clock_getcpuclockid, which computes this ID on Linux.
+    return time.clock_gettime_ns(~pid << 3 | 2)
+
+
 def fetch(port, path, body=None):
     """Returns the JSON response of a server on loopback. With a body, the request is a POST."""
     without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))

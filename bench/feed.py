@@ -20,7 +20,6 @@ Each figure is a median. Requires Linux, the `downpour` package and pyarrow.
 
 import argparse
 import json
-import os
 import sys
 import time
 from pathlib import Path
@@ -52,17 +51,7 @@ def generate(folder, files):
 
 def cpu_seconds():
     """Returns the CPU time of this process and its descendants."""
-    stats = {}
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        try:
-            stats[int(path.parent.name)] = path.read_text().rpartition(")")[2].split()
-        except OSError:
-            continue
-    family = {os.getpid()}
-    while children := {pid for pid, stat in stats.items() if int(stat[1]) in family} - family:
-        family |= children
-    ticks = sum(int(stats[pid][11]) + int(stats[pid][12]) for pid in family)
-    return ticks / os.sysconf("SC_CLK_TCK")
+    return sum(map(common.process_cpu_ns, common.process_family())) / 1e9
 
 
 def time_steps(steps):
