@@ -1,7 +1,7 @@
 //! The list of benchmarks. Each is a program with options of its own, which `cargo xtask bench`
 //! builds, installs and runs.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::Command;
 
@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 13] = [
+pub(crate) static BENCHMARKS: [Benchmark; 14] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -65,6 +65,11 @@ pub(crate) static BENCHMARKS: [Benchmark; 13] = [
         },
     },
     Benchmark {
+        name: "device",
+        description: "the CPU time of each thread in a step on a GPU; needs no GPU",
+        prepare: |build| build.on_wheel("device.py", &[TORCH_WITH_CUDA]),
+    },
+    Benchmark {
         name: "serve",
         description: "the model server against PyTorch behind FastAPI",
         prepare: |build| build.on_programs("serve.py", FASTAPI),
@@ -93,6 +98,8 @@ pub(crate) static BENCHMARKS: [Benchmark; 13] = [
 
 const FASTAPI: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
                        torch==2.11.0 uvicorn==0.58.0 uvloop==0.24.0";
+/// Unlike `==`, `===` does not accept the CPU build, whose version ends in `+cpu`.
+const TORCH_WITH_CUDA: &str = "torch===2.11.0";
 const TENSORFLOW: &[&str] = &["tensorflow-cpu==2.22.1"];
 /// Each FBGEMM imports with only one version of PyTorch.
 const FBGEMM: &[&str] = &["fbgemm-gpu-cpu==1.6.0 numpy pyarrow torch==2.11.0"];
@@ -113,10 +120,16 @@ pub(crate) fn list() -> String {
 /// Runs the benchmark that the first word names, and passes the other words to it.
 pub(crate) fn run(root: &Path, profile: &str, words: &[OsString]) -> Result<()> {
     let (name, args) = words.split_first().ok_or_else(list)?;
+    process::exec(prepare(root, profile, name)?.args(args))
+}
+
+/// Builds and installs what a benchmark needs, and returns its command.
+pub(crate) fn prepare(root: &Path, profile: &str, name: &OsStr) -> Result<Command> {
     let benchmark = BENCHMARKS.iter().find(|benchmark| name == benchmark.name);
+    let name = name.display();
     let benchmark =
-        benchmark.ok_or_else(|| format!("there is no benchmark {name:?}\n\n{}", list()))?;
-    process::exec((benchmark.prepare)(&Build { root, profile })?.args(args))
+        benchmark.ok_or_else(|| format!("there is no benchmark `{name}`\n\n{}", list()))?;
+    (benchmark.prepare)(&Build { root, profile })
 }
 
 /// The build of Downpour that a benchmark measures.

@@ -81,7 +81,7 @@ pub(crate) enum Command {
     Programs,
     /// Build and check the wheel and the source distribution in target/dist; publishes nothing
     Dist,
-    /// Check both SDKs on a CUDA GPU
+    /// Test both SDKs and run the benchmark on a CUDA GPU, and print a report to share
     Gpu {
         /// The device to check
         #[arg(long, default_value = "cuda")]

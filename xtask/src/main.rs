@@ -17,6 +17,7 @@ mod cluster;
 mod cycles;
 mod features;
 mod fuzz;
+mod gpu;
 mod kubernetes;
 mod layers;
 mod libtorch;
@@ -71,7 +72,7 @@ fn run(command: Command) -> Result<()> {
         Command::Pytest { args } => sdk::pytest(root, &args)?,
         Command::Programs => println!("{}", steps::build_programs(root)?.display()),
         Command::Dist => sdk::dist(root)?,
-        Command::Gpu { device } => sdk::check_device(root, &device)?,
+        Command::Gpu { device } => gpu::check(root, &device)?,
         Command::Fuzz { target, minutes } => fuzz::run(root, target.as_deref(), minutes)?,
         Command::Asan => fuzz::asan(root)?,
         Command::Docs => sdk::site(root)?,

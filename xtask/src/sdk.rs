@@ -70,13 +70,6 @@ const WARM_UP: &str = "\
 import mypy.api, onnxscript.function_libs.torch_lib.ops, pandas, sklearn.metrics, torch._dynamo
 mypy.api.run([])";
 
-/// The `psctl` arguments that train a small model with the Rust worker, up to the device's name.
-const RUST_ON_DEVICE: &str = "local --coordinators 1 --servers 1 --workers 1 -o json -- \
-    train --model deepfm --schema data/datasets/adult.toml --batch-size 256 --set model.hidden=[32] \
-    --train data/datasets/adult/train.parquet --test data/datasets/adult/test.parquet --device";
-/// That model reaches about 0.91 on the CPU.
-const RUST_AUC_MIN: f64 = 0.89;
-
 /// A virtual environment in `.cache/venv/<name>`.
 pub(crate) struct Environment<'a> {
     root: &'a Path,
@@ -122,7 +115,7 @@ impl<'a> Environment<'a> {
     }
 
     /// Creates a [pinned](Self::pinned) environment that imports `downpour` from the source tree.
-    fn for_tests(root: &'a Path, name: &str) -> Result<Self> {
+    pub(crate) fn for_tests(root: &'a Path, name: &str) -> Result<Self> {
         eprintln!("Updating .cache/venv/{name} (each version of PyTorch downloads 2.6 GB, once).");
         let environment = Self::pinned(root, name)?;
         environment.link_sources()?;
@@ -271,7 +264,7 @@ fn scripts(pyproject: &str) -> impl Iterator<Item = (&str, &str, &str)> {
 }
 
 /// Builds the native module and nothing else, and puts it into the package.
-fn build_module(root: &Path) -> Result<()> {
+pub(crate) fn build_module(root: &Path) -> Result<()> {
     let mut cargo =
         if process::has_clippy(root) { process::linting_cargo(root) } else { process::cargo(root) };
     // `--all-targets` adds the features of the dev-dependencies, which the tests have too.
@@ -283,30 +276,6 @@ fn build_module(root: &Path) -> Result<()> {
     fs::copy(&library, &partial)
         .and_then(|_| fs::rename(&partial, partial.with_file_name("_native.abi3.so")))
         .map_err(|error| format!("cannot copy {} into the package: {error}", library.display()))
-}
-
-/// Runs the Python tests that are marked `device` on `device`, and trains the Rust worker there.
-pub(crate) fn check_device(root: &Path, device: &str) -> Result<()> {
-    let environment = Environment::for_tests(root, "default")?;
-    let probe = "import sys, torch; torch.zeros(1, device=sys.argv[1])";
-    environment
-        .run("python", &["-c", probe, device])
-        .map_err(|_| format!("PyTorch cannot use the device {device}; check `nvidia-smi`"))?;
-    build_module(root)?;
-    let mut pytest = environment.command("pytest");
-    process::run(pytest.args(["-m", "device and not cpu"]).env("DOWNPOUR_TEST_DEVICE", device))?;
-    // The worker takes the CUDA libraries from the environment's PyTorch.
-    let mut psctl = environment.command(steps::build_programs(root)?.join("psctl"));
-    let report = process::stdout(psctl.args(RUST_ON_DEVICE.split_whitespace()).arg(device))?;
-    let auc = report
-        .split_once("\"test_auc\":")
-        .and_then(|(_, rest)| rest.split([',', '}']).next()?.trim().parse::<f64>().ok());
-    let auc = auc.filter(|auc| *auc >= RUST_AUC_MIN);
-    let auc = auc.ok_or_else(|| {
-        format!("the Rust worker did not reach an AUC of {RUST_AUC_MIN}: {report}")
-    })?;
-    eprintln!("Both SDKs work on {device}. The Rust worker reached an AUC of {auc:.3}.");
-    Ok(())
 }
 
 /// A process that fills the caches of the `python` step on idle cores, until it is dropped.
