@@ -12,13 +12,14 @@ use downpour_data::{
 use downpour_engine::batch::PADDING_KEY;
 use downpour_engine::{CancellationToken, CheckOptions, DataCheck, Source as _};
 use downpour_features::{Encoded, Salt, Spec};
+use numpy::PyArrayMethods as _;
 use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use serde_json::json;
 
-use crate::arrays::{Array, array, key_array};
+use crate::arrays::{Array, array, key_array, to_vec};
 use crate::error::{raise, usage};
 use crate::signature::Signature;
 use crate::spec::variant_name;
@@ -257,6 +258,7 @@ pub(crate) struct Columns {
     epoch: u64,
     values: Vec<u64>,
     lengths: Vec<i64>,
+    extents: Vec<Extent>,
     /// One weight per value, or empty if no feature has weights.
     value_weights: Vec<f32>,
     /// Whether each feature has weights. For maps and vectors, only the data tells.
@@ -266,6 +268,15 @@ pub(crate) struct Columns {
     weights: Vec<f32>,
     users: Vec<u64>,
     order: RowOrder,
+}
+
+/// The number of keys of a feature in a batch, and the length of its longest bag.
+type Extent = (i64, i64);
+
+fn extents(lengths: &[i64], size: usize) -> Vec<Extent> {
+    let extent =
+        |bags: &[i64]| -> Extent { (bags.iter().sum(), bags.iter().copied().max().unwrap_or(0)) };
+    lengths.chunks(size.max(1)).map(extent).collect()
 }
 
 impl Columns {
@@ -291,6 +302,7 @@ impl Columns {
             is_leftover: batch.is_leftover,
             epoch,
             values,
+            extents: extents(&lengths, batch.rows()),
             lengths,
             value_weights,
             weighted,
@@ -309,6 +321,7 @@ impl Columns {
             epoch: self.epoch,
             values: key_array(py, self.values).into_any().unbind(),
             lengths: array(py, self.lengths).into_any().unbind(),
+            extents: self.extents,
             value_weights: array(py, self.value_weights).into_any().unbind(),
             weighted: self.weighted,
             numbers: array(py, self.numbers).into_any().unbind(),
@@ -328,6 +341,7 @@ pub(crate) struct ColumnArrays {
     epoch: u64,
     values: Py<PyAny>,
     lengths: Py<PyAny>,
+    extents: Vec<Extent>,
     value_weights: Py<PyAny>,
     weighted: Vec<bool>,
     numbers: Py<PyAny>,
@@ -349,7 +363,7 @@ impl ColumnArrays {
         size: usize,
         epoch: u64,
         values: Py<PyAny>,
-        lengths: Py<PyAny>,
+        lengths: Array<'_, i64>,
         value_weights: Py<PyAny>,
         weighted: Vec<bool>,
         numbers: Py<PyAny>,
@@ -357,12 +371,14 @@ impl ColumnArrays {
         weights: Py<PyAny>,
         users: Py<PyAny>,
     ) -> Self {
+        let extents = extents(&to_vec(&lengths.readonly()), size);
         Self {
             size,
             is_leftover: false,
             epoch,
             values,
-            lengths,
+            lengths: lengths.into_any().unbind(),
+            extents,
             value_weights,
             weighted,
             numbers,

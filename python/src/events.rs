@@ -7,6 +7,7 @@ use pyo3::prelude::*;
 
 use crate::arrays::{array, key_array};
 use crate::data::{ColumnArrays, Columns};
+use crate::staging::Pulled;
 
 /// What Python must do next. A helper thread makes it, without the GIL.
 pub(crate) enum Event {
@@ -67,11 +68,11 @@ impl Loaded {
     fn into_arrays(self, py: Python<'_>) -> PyResult<LoopStep> {
         let Parameters { rows, dense } = self.parameters;
         let columns = self.columns.map(|columns| Py::new(py, columns.into_arrays(py)));
-        let to_array = |values| array(py, values).unbind();
+        let dense = dense.map(|dense| Py::new(py, Pulled::new(dense)));
         Ok(LoopStep {
             columns: columns.transpose()?,
-            rows: Py::new(py, StepRows::new(py, rows))?,
-            dense: dense.map(|dense| dense.into_iter().map(to_array).collect()),
+            rows: Py::new(py, StepRows::new(py, rows)?)?,
+            pulled_dense: dense.transpose()?,
             number: self.number,
             is_new: self.is_new,
             is_next: self.is_next,
@@ -89,7 +90,7 @@ pub(crate) struct LoopStep {
     columns: Option<Py<ColumnArrays>>,
     rows: Py<StepRows>,
     /// `None` if the model keeps its dense values.
-    dense: Option<Vec<Py<PyArray1<f32>>>>,
+    pulled_dense: Option<Py<Pulled>>,
     /// See [`Step::number`].
     number: u64,
     /// See [`Step::is_new`].
@@ -109,20 +110,36 @@ pub(crate) struct LoopStep {
 pub(crate) struct StepRows {
     tables: Vec<(String, usize, usize)>,
     keys: Py<PyArray1<i64>>,
-    values: Py<PyArray1<f32>>,
+    pulled: Py<Pulled>,
     ids: Py<PyArray1<i64>>,
     positions: Py<PyArray1<i64>>,
 }
 
 impl StepRows {
-    fn new(py: Python<'_>, rows: BatchRows) -> Self {
-        Self {
+    fn new(py: Python<'_>, rows: BatchRows) -> PyResult<Self> {
+        Ok(Self {
             tables: rows.tables,
-            keys: key_array(py, rows.selection.keys).unbind(),
-            values: array(py, rows.selection.values).unbind(),
+            keys: key_array(py, rows.keys).unbind(),
+            pulled: Py::new(py, Pulled::new(rows.values))?,
             ids: key_array(py, rows.ids).unbind(),
             positions: array(py, rows.positions).unbind(),
-        }
+        })
+    }
+}
+
+#[pymethods]
+impl StepRows {
+    #[getter]
+    fn values<'py>(&self, py: Python<'py>) -> Bound<'py, PyArray1<f32>> {
+        array(py, self.pulled.get().to_vecs().concat())
+    }
+}
+
+#[pymethods]
+impl LoopStep {
+    #[getter]
+    fn dense<'py>(&self, py: Python<'py>) -> Option<Vec<Bound<'py, PyArray1<f32>>>> {
+        crate::job::dense_arrays(py, self.pulled_dense.as_ref().map(|dense| dense.get().to_vecs()))
     }
 }
 

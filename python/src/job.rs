@@ -18,6 +18,7 @@ use crate::data::Schema;
 use crate::error::{raise, usage};
 use crate::signature::Signature;
 use crate::spec::{Optimizer, TableDefinition, consistency};
+use crate::staging::DeferredPush;
 use crate::wait::{Local, wait};
 
 /// Time allowed for leaving a job after an exception or Ctrl-C.
@@ -244,6 +245,29 @@ impl Job {
             state.push(&computation, samples, loss, tables, dense)
         })?;
         Ok(dense_arrays(py, values))
+    }
+
+    /// Ends a loader's step that will have gradients for these tables and dense variables. Returns
+    /// `None` for any other step. See [`StepState::defer_push`].
+    fn defer_push(
+        &self,
+        py: Python<'_>,
+        tables: Vec<String>,
+        dense: Vec<usize>,
+        samples: u64,
+        computation: ComputationIn<'_>,
+    ) -> PyResult<Option<DeferredPush>> {
+        let computation = to_computation(computation);
+        let shared = self.0.get(py)?.clone();
+        self.with_state(py, move |job, state| {
+            let variables = state.dense_variables().to_vec();
+            let mut trained = Vec::from_iter(dense.iter().map(|&at| variables[at]));
+            for name in &tables {
+                trained.push(job.existing_table(name)?.id());
+            }
+            let push = state.defer_push(&computation, samples, trained.into_iter())?;
+            Ok(push.map(|push| DeferredPush::new(shared, variables, push)))
+        })
     }
 
     fn is_in_fixed_round(&self, py: Python<'_>) -> PyResult<bool> {

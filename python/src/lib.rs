@@ -28,6 +28,7 @@ mod pool;
 mod predict;
 mod signature;
 mod spec;
+mod staging;
 mod stream;
 mod wait;
 mod wording;
@@ -120,6 +121,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<predict::Model>()?;
     module.add_class::<predict::Recommender>()?;
     module.add_class::<signature::Signature>()?;
+    module.add_class::<staging::DeferredPush>()?;
+    module.add_class::<staging::Pulled>()?;
     module.add_function(wrap_pyfunction!(local_rank, module)?)?;
     module.add_function(wrap_pyfunction!(own_gpu, module)?)?;
     module.add_function(wrap_pyfunction!(rank, module)?)?;

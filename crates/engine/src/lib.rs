@@ -109,10 +109,10 @@ pub use spec::{
 pub use tasks::StartPosition;
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
-    BatchRows, BestScore, Computation, DenseValues, DenseWeights, EvaluateBuilder, Evaluation,
-    Event, Feed, Found, GradientStats, Group, Lookup, LoopReport, ManualLoop, Monitor, OnNonFinite,
-    Parameters, Passes, Plateau, Position, Received, Sharing, Staleness, Step, StepState, Steps,
-    Timing, TrainBuilder, Validation, ValidationSummary,
+    BatchRows, BestScore, Computation, DeferredPush, DenseValues, DenseWeights, EvaluateBuilder,
+    Evaluation, Event, Feed, Found, GradientStats, Group, Lookup, LoopReport, ManualLoop, Monitor,
+    OnNonFinite, Parameters, Passes, Plateau, Position, PulledValues, Received, Sharing, Staleness,
+    Step, StepState, Steps, Timing, TrainBuilder, Validation, ValidationSummary,
 };
 pub use variables::{Optimizers, Variables, variable_name, why_untrainable};
 

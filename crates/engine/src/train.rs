@@ -17,6 +17,7 @@ mod loss_check;
 mod manual;
 mod metrics_log;
 mod overlap;
+mod parameters;
 mod passes;
 mod pipeline;
 mod progress;
@@ -65,6 +66,7 @@ use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
 pub use overlap::Timing;
 use overlap::{Overlap, STEPS_MAX};
+pub use parameters::{BatchRows, Parameters, PulledValues};
 pub use passes::Passes;
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
 pub use progress::Position;
@@ -74,10 +76,8 @@ pub use report::LoopReport;
 use report::Reporter;
 pub use sharing::Sharing;
 use step::Context;
-pub use step::{DenseWeights, Step};
-pub use step_state::{
-    BatchRows, Computation, DenseValues, Found, Lookup, Parameters, Received, StepState,
-};
+pub use step::{DeferredPush, DenseWeights, Step};
+pub use step_state::{Computation, DenseValues, Found, Lookup, Received, StepState};
 use validation::Validator;
 pub use validation::{Event, ValidationSummary};
 

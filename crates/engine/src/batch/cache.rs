@@ -1,7 +1,7 @@
 //! The rows that a step has pulled, for bindings whose models choose keys in the forward pass.
 //! Does no I/O.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use foldhash::HashMap;
 
@@ -11,7 +11,8 @@ use crate::spec::TableHandle;
 /// The pulled rows of one table. Repeated lookups of a key in one step read the same row.
 #[derive(Debug)]
 pub struct RowCache {
-    rows: Rows,
+    /// A binding shares the rows of a step until it has copied them.
+    rows: Arc<Rows>,
     /// The position of each key in `rows`. It is built when a lookup needs it.
     index: OnceLock<HashMap<u64, u32>>,
 }
@@ -25,8 +26,8 @@ pub struct Selection {
     pub values: Vec<f32>,
 }
 
-impl From<Rows> for RowCache {
-    fn from(rows: Rows) -> Self {
+impl From<Arc<Rows>> for RowCache {
+    fn from(rows: Arc<Rows>) -> Self {
         Self { rows, index: OnceLock::new() }
     }
 }
@@ -38,7 +39,7 @@ impl RowCache {
     /// Creates an empty cache.
     #[must_use]
     pub fn new(table: TableHandle) -> Self {
-        Rows { table, keys: Vec::new(), values: Vec::new() }.into()
+        Arc::new(Rows { table, keys: Vec::new(), values: Vec::new() }).into()
     }
 
     /// Returns the cached rows.
@@ -77,25 +78,27 @@ impl RowCache {
         if let Some(index) = self.index.get_mut() {
             index.extend(keys.iter().copied().zip(self.rows.keys.len() as u32..));
         }
-        self.rows.keys.extend_from_slice(keys);
-        self.rows.values.extend_from_slice(values);
+        let rows = Arc::make_mut(&mut self.rows);
+        rows.keys.extend_from_slice(keys);
+        rows.values.extend_from_slice(values);
     }
 
     /// Removes the rows that were added since the cache had `len` rows.
     pub fn truncate(&mut self, len: usize) {
-        let removed = self.rows.keys.drain(len.min(self.rows.keys.len())..);
+        let rows = Arc::make_mut(&mut self.rows);
+        let removed = rows.keys.drain(len.min(rows.keys.len())..);
         match self.index.get_mut() {
             Some(index) => removed.for_each(|key| _ = index.remove(&key)),
             None => drop(removed),
         }
-        self.rows.values.truncate(len * self.rows.table.dim() as usize);
+        rows.values.truncate(len * rows.table.dim() as usize);
     }
 
     /// Appends the rows at `positions` to `selection`, once each, and changes `positions` to point
     /// there. Rows that no lookup needs are left out, because pushing a gradient of zero would
     /// create them and apply weight decay.
     pub fn select(&self, positions: &mut [u32], selection: &mut Selection) {
-        let Rows { table, keys, values } = &self.rows;
+        let Rows { table, keys, values } = self.rows();
         let mut ranks = vec![Self::PADDING; keys.len()];
         for &position in positions.iter().filter(|&&position| position != Self::PADDING) {
             ranks[position as usize] = 0;
@@ -122,7 +125,8 @@ mod tests {
     #[test]
     fn lookups_share_rows_and_select_only_their_own() {
         let table = TableHandle::new("t", 1, VariableId(1), 0, 1.into());
-        let mut cache = RowCache::from(Rows { table, keys: vec![5, 7], values: vec![0.5, 0.7] });
+        let rows = Rows { table, keys: vec![5, 7], values: vec![0.5, 0.7] };
+        let mut cache = RowCache::from(Arc::new(rows));
         assert_eq!(cache.locate(&[7, 5, 7], None), (vec![1, 0, 1], vec![]));
         assert_eq!(cache.locate(&[7, 5, 7], Some(5)).0, [1, RowCache::PADDING, 1]);
         let (mut positions, missing) = cache.locate(&[9, 7, 0, 9, PADDING_KEY, 8], Some(0));

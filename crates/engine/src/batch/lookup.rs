@@ -8,7 +8,7 @@ use crate::Result;
 use crate::spec::TableHandle;
 
 /// The rows of one table for a set of unique keys.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Rows {
     /// The table that the rows belong to.
     pub table: TableHandle,

@@ -91,6 +91,20 @@ impl KnownProgress {
         added
     }
 
+    /// Undoes [`KnownProgress::push`] for a step that was skipped after all. Its weights count with
+    /// the next push.
+    pub(crate) fn take_back(&mut self, added: JobProgress, is_counted: bool) {
+        self.unpushed = self.unpushed.plus(JobProgress { steps: 0, samples: 0, ..added });
+        if !is_counted {
+            self.job = JobProgress {
+                samples: self.job.samples.saturating_sub(added.samples),
+                steps: self.job.steps.saturating_sub(added.steps),
+                weight: (self.job.weight - added.weight).max(0.0),
+                weighted_samples: self.job.weighted_samples.saturating_sub(added.weighted_samples),
+            };
+        }
+    }
+
     /// Records that another member's overflow has voided the last push. As on that member, its
     /// weights count with the next push, and so do the samples of a loop that `has_tasks`.
     pub(crate) fn retract(&mut self, added: JobProgress, has_tasks: bool) {
@@ -118,6 +132,17 @@ mod tests {
         assert_eq!((known.job().steps, known.job().samples), (2, 7));
         known.catch_up(JobProgress { steps: 3, samples: 12, ..first });
         assert_eq!(known.job().samples, 12);
+    }
+
+    #[test]
+    fn a_push_that_is_taken_back_leaves_only_its_weights() {
+        let mut known = KnownProgress::default();
+        let first = known.push(4, false);
+        known.add_weights(&[2.0]);
+        let skipped = known.push(3, false);
+        known.take_back(skipped, false);
+        assert_eq!(known.job(), first);
+        assert_eq!(known.push(3, false), skipped);
     }
 
     fn divisor(known: &mut KnownProgress, weight: f32, is_in_round: bool) -> f64 {

@@ -208,7 +208,8 @@ impl ManualLoop {
         let source = GradientSource { clock: self.clock, progress: self.epoch, samples, batch };
         span.int("downpour.step", self.clock).int("downpour.samples", samples);
         let buffers = self.context.buffer_changes(&dense_gradients);
-        let checked = self.context.check(source, loss, table_gradients, dense_gradients);
+        let ending = self.context.end_step();
+        let checked = self.context.check(source, ending, loss, table_gradients, dense_gradients);
         if !matches!(checked, Ok(Some(_))) {
             self.report_overflow(buffers)?;
         }

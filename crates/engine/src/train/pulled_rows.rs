@@ -71,9 +71,13 @@ impl PulledRows {
     }
 
     /// Returns, for each table of `push`, the summaries of the first pulled values of its keys.
-    pub(super) fn take_for(&mut self, push: &Push, samples: u64) -> BTreeMap<VariableId, Vec<f32>> {
-        let mut tables = std::mem::take(&mut self.tables);
-        let samples = std::mem::take(&mut self.samples).max(samples).max(1);
+    pub(super) fn into_summaries(
+        self,
+        push: &Push,
+        samples: u64,
+    ) -> BTreeMap<VariableId, Vec<f32>> {
+        let mut tables = self.tables;
+        let samples = self.samples.max(samples).max(1);
         let rows = push.rows.iter().filter(|(_, keys, _)| !keys.is_empty());
         let summaries = rows.filter_map(|(id, keys, gradients)| {
             let Table { pulls, uses } = tables.remove(id)?;

@@ -1,5 +1,7 @@
 //! One step of a loop: parameter buffers in, gradient buffers out.
 
+mod deferred;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -31,8 +33,9 @@ use crate::connection::{Connection, InFlight, with_session_error};
 use crate::job::Job;
 use crate::spec::{Layout, TableHandle};
 use crate::tasks::KnownProgress;
-use crate::variables::{DenseVariable, Optimizers};
+use crate::variables::{DenseVariable, LrScales, Optimizers};
 use crate::{Error, NonFinite, Result};
+pub use deferred::DeferredPush;
 
 /// The error in the trace of a step that [`OnNonFinite::Skip`] skips.
 pub(super) const NOT_FINITE: &str = "skipped: the loss or a gradient is not finite";
@@ -100,6 +103,8 @@ pub(crate) struct Context {
     /// Clocks of dropped steps. They count as skipped only if the loop continues, so that after an
     /// error or panic their rows are not marked as trained.
     pub(crate) skipped: Mutex<Vec<u64>>,
+    /// The number of deferred pushes that are yet to come, or have failed.
+    pub(super) missing_pushes: AtomicUsize,
     pub(crate) in_flight: InFlight,
     pub(crate) session: Session,
     pub(super) connection: Connection,
@@ -119,9 +124,27 @@ struct StepGuard {
     commands: mpsc::Sender<Command>,
     context: Arc<Context>,
     clock: u64,
-    pushed: bool,
+    phase: StepPhase,
     /// Covers the time that the caller has the step.
     span: Span,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StepPhase {
+    Open,
+    /// See [`DeferredPush`].
+    Deferred,
+    Pushed,
+}
+
+/// What a push takes from the moment at which its step ends.
+#[derive(Debug)]
+pub(super) struct Ending {
+    lr_scales: LrScales,
+    /// The job's progress before the step.
+    progress: JobProgress,
+    mean_weight: Option<f64>,
+    pulled_rows: PulledRows,
 }
 
 /// The step that gradients come from.
@@ -158,6 +181,7 @@ impl Context {
             },
             optimizers: job.optimizers().clone(),
             skipped: Mutex::default(),
+            missing_pushes: AtomicUsize::new(0),
             in_flight: job.in_flight().clone(),
         }
     }
@@ -208,11 +232,20 @@ impl Context {
         self.on_nonfinite.decide(fault, &self.metrics)
     }
 
+    /// Takes what belongs to the current step, and would change with the next one.
+    pub(super) fn end_step(&self) -> Ending {
+        let lr_scales = self.optimizers.scales();
+        let pulled_rows = std::mem::take(&mut *self.pulled_rows.lock());
+        let known = self.known_progress.lock();
+        Ending { lr_scales, progress: known.job(), mean_weight: known.divisor(), pulled_rows }
+    }
+
     /// Records the metrics of a step and returns its push, or `None` if the step is skipped because
     /// a value is not finite.
     pub(super) fn check(
         &self,
         source: GradientSource,
+        ending: Ending,
         loss: Option<f64>,
         table_gradients: Vec<TableGradient>,
         dense_gradients: Vec<(VariableId, Vec<f32>)>,
@@ -220,10 +253,10 @@ impl Context {
         if !loss.map_or(Ok(true), |loss| self.check_loss(source, loss))? {
             return Ok(None);
         }
-        let lr_scales = self.optimizers.scales();
+        let Ending { lr_scales, progress, mean_weight, pulled_rows } = ending;
         let mut push =
             Push { clock: source.clock, lr_scales, epoch: source.progress, ..Push::default() };
-        push.progress = self.known_progress.lock().job();
+        push.progress = progress;
         let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
         let mut not_finite = None;
         for TableGradient { table, keys, gradient } in table_gradients {
@@ -233,7 +266,7 @@ impl Context {
             push.rows.push((table.id(), keys, gradient.into()));
         }
         push.compresses = self.compresses;
-        push.summaries = self.pulled_rows.lock().take_for(&push, source.samples);
+        push.summaries = pulled_rows.into_summaries(&push, source.samples);
         let has_momentum = self.has_momentum();
         self.asynchrony.lock().has_momentum = has_momentum;
         push.missed_steps = self.asynchrony.lock().missed_steps();
@@ -264,7 +297,6 @@ impl Context {
         let samples = if not_finite.is_none() { source.samples } else { 0 };
         if not_finite.is_none() {
             let gradient_norm = (tables.squares() + dense.squares()).sqrt();
-            let mean_weight = self.known_progress.lock().divisor();
             self.losses.lock().add_step(source.batch, mean_weight, loss, gradient_norm);
         }
         let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
@@ -349,7 +381,8 @@ impl Step {
         let span = Span::internal(&loaded.traceparent, "compute");
         context.keep_pulled(&loaded.prepared.tables(), &loaded.rows);
         context.pulled_rows.lock().count_batch(&loaded.prepared);
-        let guard = StepGuard { commands, context, clock: loaded.clock, pushed: false, span };
+        let guard =
+            StepGuard { commands, context, clock: loaded.clock, phase: StepPhase::Open, span };
         let PreparedBatch {
             layout,
             encoded: batch,
@@ -614,15 +647,12 @@ impl Step {
         table_gradients: Vec<TableGradient>,
         dense_gradients: Vec<(VariableId, Vec<f32>)>,
     ) -> Result<()> {
+        self.require_pushable()?;
         let context = &self.guard.context;
-        if !context.trains {
-            return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
-        }
-        if let Some(error) = self.divisor_error.lock().take() {
-            return Err(error);
-        }
         let buffers = context.buffer_changes(&dense_gradients);
-        let push = context.check(self.source(), loss.into(), table_gradients, dense_gradients);
+        let ending = context.end_step();
+        let push =
+            context.check(self.source(), ending, loss.into(), table_gradients, dense_gradients);
         if !matches!(push, Ok(Some(_))) {
             self.report_overflow(buffers)?;
         }
@@ -634,6 +664,13 @@ impl Step {
             None => self.guard.span.fail(NOT_FINITE),
         }
         Ok(())
+    }
+
+    fn require_pushable(&self) -> Result<()> {
+        if !self.guard.context.trains {
+            return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
+        }
+        self.divisor_error.lock().take().map_or(Ok(()), Err)
     }
 }
 
@@ -680,14 +717,20 @@ impl Drop for DenseWeights {
 }
 
 impl StepGuard {
+    fn enter(&mut self, phase: StepPhase) {
+        if std::mem::replace(&mut self.phase, phase) == StepPhase::Open {
+            self.context.open.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
     /// Ends the step by queueing `push`.
     fn push(mut self, push: Push) {
         let push = Arc::new(push);
         if let Some(replayer) = &self.context.replayer {
             replayer.lock().record(push.clone());
         }
-        (self.pushed, self.span) = (true, Span::default());
-        self.context.open.fetch_sub(1, Ordering::Relaxed);
+        self.span = Span::default();
+        self.enter(StepPhase::Pushed);
         // The channel has capacity for every open step, so it is never full. If it is closed, the
         // pipeline has failed and `next` reports the error.
         _ = self.commands.try_send(Command::Push(push, self.context.in_flight.guard()));
@@ -696,10 +739,15 @@ impl StepGuard {
 
 impl Drop for StepGuard {
     fn drop(&mut self) {
-        if !self.pushed {
-            // Record the skip first: a thread that sees the step closed must also see the skip.
-            self.context.skipped.lock().push(self.clock);
-            self.context.open.fetch_sub(1, Ordering::Relaxed);
+        match self.phase {
+            StepPhase::Open => {
+                // Record the skip first: a thread that sees the step closed must also see the skip.
+                self.context.skipped.lock().push(self.clock);
+                self.context.open.fetch_sub(1, Ordering::Relaxed);
+            }
+            // The caller may already be waiting for a step that depends on this one.
+            StepPhase::Deferred => _ = self.commands.try_send(Command::Skip(self.clock)),
+            StepPhase::Pushed => {}
         }
     }
 }

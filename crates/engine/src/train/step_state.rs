@@ -6,6 +6,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use downpour_client::Clock;
 use downpour_core::hash::{mix64, salt};
@@ -16,8 +17,9 @@ use downpour_core::protocol::roster::Presence;
 use super::backlog::{Backlog, Fingerprints, Undeclared};
 use super::covered::{Covered, repeated_batches};
 use super::metrics_log::MetricsLogger;
+use super::parameters::{BatchRows, Parameters, PulledValues};
 use super::rounds::{Member, divisor};
-use super::{Event, ManualLoop, OnNonFinite, Sharing, Step, Steps};
+use super::{DeferredPush, Event, ManualLoop, OnNonFinite, Sharing, Step, Steps};
 use crate::batch::{BatchPlace, PADDING_KEY, RowCache, Selection, TableGradient};
 use crate::job::Job;
 use crate::spec::TableHandle;
@@ -62,56 +64,24 @@ pub struct Found {
     pub positions: Vec<i64>,
 }
 
-/// The result of looking up all keys of a batch, which is what most models do.
-#[derive(Default)]
-pub struct BatchRows {
-    /// The tables by ascending dimension, each with its numbers of rows and of `ids`.
-    pub tables: Vec<(String, usize, usize)>,
-    /// The distinct keys of each table in turn, and their rows.
-    pub selection: Selection,
-    /// The keys of each table in turn, feature by feature.
-    pub ids: Vec<u64>,
-    /// The row of each of `ids`, counted over all tables.
-    pub positions: Vec<i64>,
+/// The batches that a push covers.
+struct StepBatches {
+    covered: Covered,
+    samples: u64,
+    /// The number of later batches that wait for another push.
+    held: usize,
 }
 
-impl BatchRows {
-    /// Copies the rows of a step. A table is left out if padding is among its keys.
-    fn new(step: &Step) -> Self {
-        let mut all = Self::default();
-        let count = step.gathers.iter().map(|gather| gather.bags.positions.len()).sum();
-        all.ids.reserve(count);
-        all.positions.reserve(count);
-        all.selection.keys.reserve(step.rows.iter().map(|rows| rows.keys.len()).sum());
-        all.selection.values.reserve(step.rows.iter().map(|rows| rows.values.len()).sum());
-        let mut tables = Vec::from_iter(step.rows.iter().enumerate());
-        tables.retain(|(_, rows)| !rows.keys.contains(&PADDING_KEY));
-        tables.sort_by_key(|(_, rows)| rows.table.dim());
-        for (table, rows) in tables {
-            let first_row = all.selection.keys.len() as i64;
-            let first_id = all.ids.len();
-            let features = step.layout().features.iter().zip(&step.batch().features);
-            for ((_, keys), gather) in
-                features.zip(&step.gathers).filter(|((feature, _), _)| feature.table == table)
-            {
-                all.ids.extend_from_slice(&keys.keys);
-                all.positions
-                    .extend(gather.bags.positions.iter().map(|&at| first_row + i64::from(at)));
-            }
-            all.selection.keys.extend_from_slice(&rows.keys);
-            all.selection.values.extend_from_slice(&rows.values);
-            all.tables.push((rows.table.name().into(), rows.keys.len(), all.ids.len() - first_id));
+impl StepBatches {
+    fn assign_to(self, mut step: Step) -> Step {
+        if step.samples == 0 {
+            step.samples = self.samples;
         }
-        all
+        step.held = self.held;
+        step.covered = self.covered;
+        step.covered_samples = self.samples;
+        step
     }
-}
-
-/// The values that a loader's step brings to the model.
-pub struct Parameters {
-    /// The rows of the batch's keys. [`StepState::lookup`] has those that are left out.
-    pub rows: BatchRows,
-    /// `None` if the model keeps its values.
-    pub dense: Option<DenseValues>,
 }
 
 /// The result of [`StepState::receive`].
@@ -291,7 +261,10 @@ impl StepState {
                 self.backlog.end(steps.ends_on_best_model());
                 if !self.backlog.holds_batches() {
                     self.places.clear();
-                    self.skip_held();
+                    // The program has yet to hear of a failed push, whose batch is not trained.
+                    if steps.context.missing_pushes.load(Ordering::Relaxed) == 0 {
+                        self.skip_held();
+                    }
                 }
                 Ok(Received::End)
             }
@@ -344,18 +317,23 @@ impl StepState {
         steps.validated(metrics)
     }
 
-    /// Moves the parameters of a loader's step to where lookups find them, and returns a copy.
+    /// Moves the parameters of a loader's step to where lookups find them, and returns them.
     pub fn load(&mut self, step: &mut Step) -> Parameters {
         // The batches that rank 0 of a process group reads come without rows.
         let has_rows = step.rows.iter().any(|rows| !rows.keys.is_empty());
         let is_divided = self.job.session().is_in_group() && !has_rows;
-        let rows = if is_divided { BatchRows::default() } else { BatchRows::new(step) };
-        self.rows =
-            step.rows.drain(..).map(|rows| (rows.table.name().into(), rows.into())).collect();
-        let dense = step.weights.take().and_then(|weights| {
-            self.dense.iter().map(|&id| weights.values(id).map(<[f32]>::to_vec)).collect()
-        });
+        let pulled = Vec::from_iter(step.rows.drain(..).map(Arc::new));
+        let rows = if is_divided { BatchRows::default() } else { BatchRows::new(step, &pulled) };
+        self.rows = pulled.into_iter().map(|own| (own.table.name().into(), own.into())).collect();
+        let weights = step.weights.take();
+        let dense = weights.and_then(|weights| PulledValues::of_dense(weights, &self.dense));
         Parameters { rows, dense }
+    }
+
+    /// Returns the dense variables that travel in steps, by their position.
+    #[must_use]
+    pub fn dense_variables(&self) -> &[VariableId] {
+        &self.dense
     }
 
     /// Returns the job's progress through its data before the loader's current step, in epochs.
@@ -765,6 +743,50 @@ impl StepState {
         tables: Vec<TableGradient>,
         dense: Vec<(usize, Vec<f32>)>,
     ) -> Result<Option<DenseValues>> {
+        let dense =
+            Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
+        let table_ids = tables.iter().map(|gradient| gradient.table.id());
+        let trained = table_ids.chain(dense.iter().map(|(id, _)| *id));
+        let batches = self.end_step(computation, samples, trained)?;
+        if let Some(step) = self.step.take() {
+            return batches.assign_to(step).push(loss, tables, dense).map(|()| None);
+        }
+        let StepBatches { covered, samples, held } = batches;
+        let ids = self.dense.clone();
+        let manual = self.manual()?;
+        manual.push_covering(covered, samples, loss, tables, dense)?;
+        let weights = ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect();
+        if let Some(tasks) = &self.tasks {
+            tasks.cover_unpushed(self.job.connection(), held);
+        }
+        Ok(weights)
+    }
+
+    /// Like [`StepState::push`], for gradients that a device is still computing. `trained` has the
+    /// variables that will get one. Returns `None`, and changes nothing, without a loader's step.
+    ///
+    /// # Errors
+    /// Fails if the program fetches ahead without having declared it.
+    pub fn defer_push(
+        &mut self,
+        computation: &Computation,
+        samples: u64,
+        trained: impl Iterator<Item = VariableId>,
+    ) -> Result<Option<DeferredPush>> {
+        if self.step.is_none() {
+            return Ok(None);
+        }
+        let batches = self.end_step(computation, samples, trained)?;
+        self.step.take().map(|step| batches.assign_to(step).defer_push()).transpose()
+    }
+
+    /// Does what comes before a push with gradients for the `trained` variables.
+    fn end_step(
+        &mut self,
+        computation: &Computation,
+        samples: u64,
+        trained: impl Iterator<Item = VariableId>,
+    ) -> Result<StepBatches> {
         self.rows.clear();
         if self.is_pushed() {
             return Err(Error::usage("the step of the loader has already been pushed"));
@@ -780,29 +802,9 @@ impl StepState {
         if covered.is_group || coverage.held > 0 {
             self.warn_of_backup_workers();
         }
-        let dense =
-            Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
         // A gradient shows that its variable is trained, even if another worker leaves it frozen.
-        let table_ids = tables.iter().map(|gradient| gradient.table.id());
-        let trained = table_ids.chain(dense.iter().map(|(id, _)| *id));
         self.job.optimizers().declare_frozen(trained.map(|id| (id, false)))?;
-        if let Some(mut step) = self.step.take() {
-            if step.samples == 0 {
-                step.samples = samples;
-            }
-            step.held = coverage.held;
-            step.covered = covered;
-            step.covered_samples = samples;
-            return step.push(loss, tables, dense).map(|()| None);
-        }
-        let ids = self.dense.clone();
-        let manual = self.manual()?;
-        manual.push_covering(covered, samples, loss, tables, dense)?;
-        let weights = ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect();
-        if let Some(tasks) = &self.tasks {
-            tasks.cover_unpushed(self.job.connection(), coverage.held);
-        }
-        Ok(weights)
+        Ok(StepBatches { covered, samples, held: coverage.held })
     }
 
     /// Only the latest batch of a step that misses its round is trained again.
