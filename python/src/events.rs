@@ -239,36 +239,70 @@ impl From<downpour_engine::BestScore> for BestScore {
 
 /// See [`LoopReport`](downpour_engine::LoopReport).
 #[derive(Clone)]
-#[pyclass(frozen, get_all, module = "downpour._native")]
+#[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct LoopTiming {
-    reading: f64,
-    waiting: f64,
-    computing: f64,
-    bottleneck: &'static str,
-    remedy: &'static str,
-    received_bytes_per_step: u64,
-    sent_bytes_per_step: u64,
+    report: downpour_engine::LoopReport,
+    #[pyo3(get)]
     pipeline_depth: f64,
-    /// All of this as a sentence.
-    text: String,
 }
 
 impl LoopTiming {
     fn new(steps: &Steps) -> Self {
-        let report = steps.report();
-        let [reading, waiting, computing] = report.timing.shares();
-        let [received_bytes_per_step, sent_bytes_per_step] = report.traffic.bytes_per_step();
-        let (bottleneck, remedy) = report.bottleneck();
-        Self {
-            reading,
-            waiting,
-            computing,
-            bottleneck,
-            remedy,
-            received_bytes_per_step,
-            sent_bytes_per_step,
-            pipeline_depth: steps.staleness().depth,
-            text: report.to_string(),
-        }
+        Self { report: steps.report(), pipeline_depth: steps.staleness().depth }
+    }
+}
+
+#[pymethods]
+impl LoopTiming {
+    /// See [`LoopReport::with_device`](downpour_engine::LoopReport::with_device).
+    fn with_device(&self, waited_s: f64, is_overlapped: bool) -> Self {
+        let waited = std::time::Duration::try_from_secs_f64(waited_s).unwrap_or_default();
+        Self { report: self.report.with_device(waited, is_overlapped), ..*self }
+    }
+
+    #[getter]
+    fn reading(&self) -> f64 {
+        self.report.shares()[0]
+    }
+
+    #[getter]
+    fn waiting(&self) -> f64 {
+        self.report.shares()[1]
+    }
+
+    #[getter]
+    fn computing(&self) -> f64 {
+        self.report.shares()[2]
+    }
+
+    #[getter]
+    fn device(&self) -> f64 {
+        self.report.shares()[3]
+    }
+
+    #[getter]
+    fn bottleneck(&self) -> &'static str {
+        self.report.bottleneck().0
+    }
+
+    #[getter]
+    fn remedy(&self) -> &'static str {
+        self.report.bottleneck().1
+    }
+
+    #[getter]
+    fn received_bytes_per_step(&self) -> u64 {
+        self.report.traffic.bytes_per_step()[0]
+    }
+
+    #[getter]
+    fn sent_bytes_per_step(&self) -> u64 {
+        self.report.traffic.bytes_per_step()[1]
+    }
+
+    /// All of this as a sentence.
+    #[getter]
+    fn text(&self) -> String {
+        self.report.to_string()
     }
 }

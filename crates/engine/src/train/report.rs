@@ -1,6 +1,7 @@
 //! Tells where the time of a loop goes, and what would make it faster.
 
 use std::fmt;
+use std::time::Duration;
 
 use downpour_client::Traffic;
 
@@ -8,6 +9,10 @@ use super::Timing;
 
 /// The number of steps in a report on the recent past.
 const RECENT_STEPS: u32 = 8;
+/// Waits for reading and for servers limit a loop above this share of its time.
+const WAITS_MAX: f64 = 0.25;
+/// A caller that runs ahead of its device is the faster one if it waits for this share of its time.
+const DEVICE_WAIT_MIN: f64 = 0.05;
 
 /// The time and the bytes of a training loop, apart from validations.
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,9 +23,35 @@ pub struct LoopReport {
     pub traffic: Traffic,
     is_remote: bool,
     compresses: bool,
+    device: Option<DeviceWait>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct DeviceWait {
+    time: Duration,
+    is_overlapped: bool,
 }
 
 impl LoopReport {
+    /// Returns the report for a caller that computes on an accelerator, and has `waited` for it
+    /// during [`Timing::computing`]. `is_overlapped` tells whether it has launched each step before
+    /// it waited for the previous one.
+    #[must_use]
+    pub fn with_device(self, waited: Duration, is_overlapped: bool) -> Self {
+        Self { device: Some(DeviceWait { time: waited, is_overlapped }), ..self }
+    }
+
+    /// Returns the shares of reading, waiting for servers, computing and waiting for a device, from
+    /// 0 to 1.
+    #[must_use]
+    pub fn shares(&self) -> [f64; 4] {
+        let [reading, waiting, own] = self.timing.shares();
+        let waited = self.device.map_or(Duration::ZERO, |device| device.time);
+        let computing = self.timing.computing.max(Duration::from_nanos(1));
+        let device = own * waited.div_duration_f64(computing).min(1.0);
+        [reading, waiting, own - device, device]
+    }
+
     pub(super) fn is_link_full(&self) -> bool {
         self.is_remote && self.traffic.is_link_full()
     }
@@ -29,13 +60,21 @@ impl LoopReport {
         self.bottleneck().0 == "network"
     }
 
-    /// Returns what limits the loop, which is "reading", "network", "waiting" or "computing", and a
-    /// remedy.
+    /// Returns what limits the loop, and a remedy. That is "reading", "network", "waiting" or
+    /// "computing". With a device, "device" and "main thread" replace the last.
     #[must_use]
     pub fn bottleneck(&self) -> (&'static str, &'static str) {
         // Waits overlap with the computation, so a visible one means that its stage is the slowest.
-        let [reading, waiting, computing] = self.timing.shares();
-        if computing >= 0.75 {
+        let [reading, waiting, computing, device] = self.shares();
+        let waits = reading + waiting;
+        let is_overlapped = self.device.is_some_and(|device| device.is_overlapped);
+        // Without overlap, the caller waits for even the fastest device.
+        let device_min = if is_overlapped { DEVICE_WAIT_MIN } else { computing };
+        if device > waits.max(device_min) {
+            ("device", "use a lower precision, a faster device or more workers")
+        } else if waits <= WAITS_MAX && self.device.is_some() {
+            ("main thread", "use larger batches, launch fewer kernels, or read fewer values back")
+        } else if waits <= WAITS_MAX {
             ("computing", "use a faster device or more workers")
         } else if reading > waiting {
             ("reading", "read fewer columns, convert any text files to Parquet, or add cores")
@@ -51,14 +90,21 @@ impl LoopReport {
 
 impl fmt::Display for LoopReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [reading, waiting, computing] = self.timing.shares().map(|share| 100.0 * share);
+        let [reading, waiting, computing, device] = self.shares().map(|share| 100.0 * share);
         let [received, sent] = self.traffic.bytes_per_step().map(|bytes| bytes as f64 / 1e6);
         let (bottleneck, remedy) = self.bottleneck();
-        let article = if self.is_network_bound() { "the " } else { "" };
+        let has_article = matches!(bottleneck, "network" | "device" | "main thread");
+        let article = if has_article { "the " } else { "" };
+        write!(f, "reading {reading:.0}%, waiting for servers {waiting:.0}%, ")?;
+        match self.device {
+            Some(_) => {
+                write!(f, "main thread {computing:.0}%, waiting for the device {device:.0}%")?
+            }
+            None => write!(f, "computing {computing:.0}%")?,
+        }
         write!(
             f,
-            "reading {reading:.0}%, waiting for servers {waiting:.0}%, computing {computing:.0}%; \
-             a step receives {received:.2} MB and sends {sent:.2} MB; the bottleneck is \
+            "; a step receives {received:.2} MB and sends {sent:.2} MB; the bottleneck is \
              {article}{bottleneck}, so to train faster, {remedy}"
         )
     }
@@ -107,9 +153,27 @@ impl Reporter {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
+
+    #[test]
+    fn report_names_the_stage_that_limits_a_device() {
+        for (milliseconds, is_overlapped, expected) in [
+            ([0, 1, 80, 19], true, "device"),
+            ([0, 1, 80, 19], false, "main thread"),
+            ([0, 10, 30, 60], false, "device"),
+            ([1, 1, 95, 3], true, "main thread"),
+            ([60, 5, 25, 10], true, "reading"),
+            ([5, 60, 25, 10], true, "waiting"),
+            ([0, 60, 10, 30], false, "waiting"),
+        ] {
+            let [reading, waiting, own, device] = milliseconds.map(Duration::from_millis);
+            let timing = Timing { reading, waiting, computing: own + device };
+            let report = LoopReport { timing, ..LoopReport::default() };
+            let report = report.with_device(device, is_overlapped);
+            assert_eq!(report.bottleneck().0, expected, "{report}");
+            assert_eq!(report.shares().map(|share| (100.0 * share).round() as u64), milliseconds);
+        }
+    }
 
     #[test]
     fn network_is_named_only_if_responses_arrive_slowly() {
@@ -119,7 +183,7 @@ mod tests {
             [(second, true, "network"), (second / 10, true, "waiting"), (second, false, "waiting")]
         {
             let traffic = Traffic { pulling: second, receiving, ..Traffic::default() };
-            let report = LoopReport { timing, traffic, is_remote, compresses: true };
+            let report = LoopReport { timing, traffic, is_remote, compresses: true, device: None };
             assert_eq!(report.bottleneck().0, expected);
         }
     }
