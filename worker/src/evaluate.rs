@@ -4,7 +4,6 @@ use tch::{Device, Tensor};
 
 use crate::models::Objective;
 use crate::step::Context;
-use crate::tensor::dense::floats;
 use crate::{Features, Job, Report, Result, Source, Step, engine, handle_signals};
 
 /// A builder for an evaluation, returned by [`Job::evaluation`].
@@ -60,7 +59,7 @@ impl EvaluateBuilder {
     pub fn run(self, mut predict: impl FnMut(&Step) -> Result<Tensor>) -> Result<Report> {
         let evaluation = self.drive(|step, scorer| {
             let logits = tch::no_grad(|| predict(step))?;
-            Ok(scorer.add(step.batch(), &floats(&logits)?)?)
+            Ok(scorer.add(step.batch(), &step.link().floats(&logits)?)?)
         })?;
         Ok(evaluation.report()?)
     }

@@ -1,8 +1,7 @@
 use downpour_engine::batch::TableGradient;
 use downpour_engine::{GradientStats, VariableId};
-use tch::{Kind, Tensor};
+use tch::Tensor;
 
-use crate::tensor::dense::floats;
 use crate::{Result, engine};
 
 /// The gradients of one step, which can be inspected, clipped, scaled and pushed. Dropping them
@@ -17,10 +16,18 @@ pub struct Grads {
 #[derive(Debug)]
 struct StepGradients {
     tables: Vec<TableGradient>,
-    dense: Vec<(String, VariableId, Tensor)>,
+    dense: Vec<DenseGradient>,
     /// The changes of running statistics and other buffers. They are pushed unscaled.
     observed: Vec<(VariableId, Vec<f32>)>,
     loss: f64,
+}
+
+#[derive(Debug)]
+pub(crate) struct DenseGradient {
+    pub(crate) name: String,
+    pub(crate) id: VariableId,
+    pub(crate) shape: Vec<i64>,
+    pub(crate) values: Vec<f32>,
 }
 
 /// The gradient of one variable, as returned by [`Grads::inspect`].
@@ -30,15 +37,15 @@ pub struct Gradient<'a> {
     pub name: &'a str,
     /// For a table, the unique keys, one per row of `tensor`. `None` for a dense variable.
     pub keys: Option<&'a [u64]>,
-    /// The gradient. For a table it is a CPU copy of shape `[keys, dim]`. For a dense variable it
-    /// has the variable's shape.
+    /// A copy of the gradient on the CPU. Its shape is `[keys, dim]` for a table, and the
+    /// variable's for a dense variable.
     pub tensor: Tensor,
 }
 
 impl Grads {
     pub(crate) fn new(
         tables: Vec<TableGradient>,
-        dense: Vec<(String, VariableId, Tensor)>,
+        dense: Vec<DenseGradient>,
         observed: Vec<(VariableId, Vec<f32>)>,
         loss: f64,
         inner: engine::Step,
@@ -59,10 +66,10 @@ impl Grads {
                 keys: Some(&t.keys),
                 tensor: Tensor::from_slice(&t.gradient).view([t.keys.len() as i64, -1]),
             });
-            let dense = step.dense.iter().map(|(name, _, tensor)| Gradient {
-                name,
+            let dense = step.dense.iter().map(|dense| Gradient {
+                name: &dense.name,
                 keys: None,
-                tensor: tensor.shallow_clone(),
+                tensor: Tensor::from_slice(&dense.values).view(dense.shape.as_slice()),
             });
             tables.chain(dense)
         })
@@ -72,26 +79,20 @@ impl Grads {
     #[must_use]
     pub fn norm(&self) -> f64 {
         let Some(step) = &self.step else { return 0.0 };
-        let tables = step.tables.iter().map(|table| {
-            let mut stats = GradientStats::default();
-            stats.add(&table.gradient);
-            stats.squares()
-        });
-        let dense = step
-            .dense
-            .iter()
-            .map(|(.., tensor)| tensor.square().sum(Kind::Double).double_value(&[]));
-        tables.chain(dense).sum::<f64>().sqrt()
+        let mut stats = GradientStats::default();
+        let tables = step.tables.iter().map(|table| &table.gradient);
+        for gradient in tables.chain(step.dense.iter().map(|dense| &dense.values)) {
+            stats.add(gradient);
+        }
+        stats.squares().sqrt()
     }
 
     /// Multiplies every gradient by `factor`.
     pub fn scale(&mut self, factor: f64) {
         if let Some(step) = &mut self.step {
-            for table in &mut step.tables {
-                table.gradient.iter_mut().for_each(|g| *g *= factor as f32);
-            }
-            for (_, _, gradient) in &mut step.dense {
-                *gradient = &*gradient * factor;
+            let tables = step.tables.iter_mut().map(|table| &mut table.gradient);
+            for gradient in tables.chain(step.dense.iter_mut().map(|dense| &mut dense.values)) {
+                gradient.iter_mut().for_each(|value| *value *= factor as f32);
             }
         }
     }
@@ -115,8 +116,8 @@ impl Grads {
                     keys: own.keys.clone(),
                     gradient: own.gradient.clone(),
                 });
-                let dense = step.dense.iter().map(|(_, id, gradient)| Ok((*id, floats(gradient)?)));
-                self.inner.averaged_norm(tables.collect(), dense.collect::<Result<_>>()?)?
+                let dense = step.dense.iter().map(|dense| (dense.id, dense.values.clone()));
+                self.inner.averaged_norm(tables.collect(), dense.collect())?
             }
             _ => own_norm,
         };
@@ -136,8 +137,7 @@ impl Grads {
     /// [`OnNonFinite`](crate::OnNonFinite)).
     pub fn push(self) -> Result<()> {
         let Some(step) = self.step else { return Ok(()) };
-        let dense = step.dense.into_iter().map(|(_, id, gradient)| Ok((id, floats(&gradient)?)));
-        let dense = dense.chain(step.observed.into_iter().map(Ok));
-        Ok(self.inner.push(step.loss, step.tables, dense.collect::<Result<_>>()?)?)
+        let dense = step.dense.into_iter().map(|dense| (dense.id, dense.values));
+        Ok(self.inner.push(step.loss, step.tables, dense.chain(step.observed).collect())?)
     }
 }

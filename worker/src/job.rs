@@ -387,8 +387,8 @@ impl Job {
     /// Fails if the pull does not complete within the job's `timeout`.
     pub fn rows(&self, table: &TableHandle, keys: &[u64]) -> Result<tch::Tensor> {
         let (rows, gather) = self.inner.rows(table, keys)?;
-        let leaf = Leaf::new(rows.keys, rows.values, table.dim(), tch::Device::Cpu, false)?;
-        leaf.gather(&Gather::new(gather.bags, gather.width))
+        let leaf = Leaf::new(rows.keys, rows.values, table.dim(), false, None);
+        leaf.gather(&Gather::new(gather, None))
     }
 
     /// Returns the dense variables sorted by ID, which is the order of a pull.

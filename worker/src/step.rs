@@ -3,17 +3,18 @@ use std::iter;
 use std::ops::Range;
 use std::rc::Rc;
 
-use downpour_engine::Layout;
-use downpour_engine::batch::{JaggedIndices, TableGradient};
+use downpour_engine::batch::TableGradient;
+use downpour_engine::{Layout, Targets};
 use downpour_features::{Encoded, Pooling};
 use tch::{Device, Kind, Tensor};
 
 #[cfg(doc)]
 use crate::OnNonFinite;
-use crate::grads::Grads;
+use crate::grads::{DenseGradient, Grads};
 use crate::tensor::dense::DenseVariable;
 use crate::tensor::rows::{Gather, Leaf};
 use crate::tensor::stack::{Layer, Stack, stack_on_device};
+use crate::tensor::transfer::{Link, Part, Upload};
 use crate::{Error, Job, Result, Schema, TableHandle, engine};
 
 /// One batch together with its embeddings. [`Step::backward`] consumes it, so no state leaks into
@@ -50,13 +51,39 @@ pub struct Step {
     /// The stacks requested so far. CPU only.
     stacks: RefCell<Vec<Stack>>,
     lookups: RefCell<Vec<(TableHandle, Leaf, Gather)>>,
+    /// `None` on the CPU.
+    on_device: Option<BatchOnDevice>,
     context: Context,
+}
+
+/// The flat tensors of a batch.
+#[derive(Debug)]
+struct BatchOnDevice {
+    numbers: Part,
+    labels: Part,
+    weights: Part,
+    /// The values and weights of the [`Targets`] for a mean weight of 1, if the labels are valid.
+    /// Only a step that uses the job's mean weight may ask for it, because that can wait.
+    targets: Option<(Part, Part)>,
+}
+
+impl BatchOnDevice {
+    fn new(step: &engine::Step, upload: &mut Upload<'_>) -> Self {
+        let batch = step.batch();
+        let targets = Targets::new(&step.layout().schema, batch, 1.0).ok();
+        Self {
+            numbers: upload.floats(step.dense().to_vec()),
+            labels: upload.floats(batch.labels.clone()),
+            weights: upload.floats(batch.weights.clone()),
+            targets: targets.map(|own| (upload.floats(own.values), upload.floats(own.weights))),
+        }
+    }
 }
 
 /// State shared by all steps of a loop.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
-    device: Device,
+    pub(crate) link: Rc<Link>,
     /// True if gradients are required.
     trains: bool,
     dense: Rc<[DenseVariable]>,
@@ -64,7 +91,7 @@ pub(crate) struct Context {
 
 impl Context {
     pub(crate) fn new(job: &Job, device: Device, trains: bool) -> Self {
-        Self { device, trains, dense: job.dense_variables().into() }
+        Self { link: Rc::new(Link::new(device)), trains, dense: job.dense_variables().into() }
     }
 }
 
@@ -80,20 +107,39 @@ forward!(Step {
 impl Step {
     /// Writes the step's dense weights into the `VarStore` and wraps its rows in tensors.
     pub(crate) fn new(mut inner: engine::Step, context: &Context) -> Result<Self> {
-        if let Some(weights) = inner.weights.take() {
-            for variable in context.dense.iter() {
-                weights.values(variable.id).map_or(Ok(()), |values| variable.write(values))?;
+        let weights = inner.weights.take();
+        let mut upload = context.link.upload();
+        let mut unwritten = Vec::new();
+        for variable in context.dense.iter() {
+            let values = weights.as_ref().and_then(|weights| weights.values(variable.id));
+            match (values, &mut upload) {
+                (Some(values), Some(upload)) => {
+                    unwritten.push((variable, values, upload.floats(values)));
+                }
+                (Some(values), None) => variable.write(values)?,
+                (None, _) => {}
             }
         }
         let leaves = (inner.rows.drain(..))
             .map(|rows| {
-                Leaf::new(rows.keys, rows.values, rows.table.dim(), context.device, context.trains)
+                Leaf::new(rows.keys, rows.values, rows.table.dim(), context.trains, upload.as_mut())
             })
-            .collect::<Result<_>>()?;
+            .collect();
         let by_key = inner.gathers.iter().map(|_| OnceCell::new()).collect();
-        let gathers = inner.gathers.drain(..).map(|one| Gather::new(one.bags, one.width)).collect();
+        let gathers =
+            inner.gathers.drain(..).map(|index| Gather::new(index, upload.as_mut())).collect();
+        let on_device = upload.as_mut().map(|upload| BatchOnDevice::new(&inner, upload));
+        upload.map_or(Ok(()), Upload::send)?;
+        for (variable, values, part) in unwritten {
+            variable.write_from(values, part.tensor())?;
+        }
         let (stacks, lookups) = Default::default();
-        Ok(Self { inner, leaves, gathers, by_key, stacks, lookups, context: context.clone() })
+        let context = context.clone();
+        Ok(Self { inner, leaves, gathers, by_key, stacks, lookups, on_device, context })
+    }
+
+    pub(crate) fn link(&self) -> &Link {
+        &self.context.link
     }
 
     /// Returns the number of samples in the batch.
@@ -156,9 +202,7 @@ impl Step {
         {
             return self.embedding_at(index);
         }
-        let by_key =
-            || Gather::new(JaggedIndices::single(pooled.index.bags.positions.clone()), None);
-        self.gather(index, self.by_key[index].get_or_init(by_key))
+        self.gather(index, self.by_key[index].get_or_init(|| pooled.unpooled()))
     }
 
     fn gather(&self, index: usize, gather: &Gather) -> Tensor {
@@ -207,7 +251,7 @@ impl Step {
         );
         (0..self.gathers.len()).for_each(|index| self.check_widths(index, widths));
         let layers = layers(self.inner.layout(), &self.gathers);
-        let parts = match self.context.device {
+        let parts = match self.link().device() {
             Device::Cpu => {
                 ranges(widths).map(|floats| self.stack_on_cpu(&layers, floats)).collect()
             }
@@ -249,19 +293,18 @@ impl Step {
         let index = self.inner.layout().feature(feature);
         let width = self.inner.layout().features[index].max_len;
         assert!(width > 0, "feature {feature:?} is not padded and has no mask");
-        let (.., mask) = self.gathers[index].index.bags.padded(width);
-        self.tensor(&mask).view([self.len() as i64, width as i64])
+        self.gathers[index].mask(width).view([self.len() as i64, width as i64])
     }
 
     /// Returns the dense features, with shape `[batch, numeric columns]`.
     pub fn dense(&self) -> Tensor {
-        self.tensor(self.inner.dense()).view([self.len() as i64, -1])
+        self.tensor(self.inner.dense(), |batch| &batch.numbers).view([self.len() as i64, -1])
     }
 
     /// Returns the labels, with shape `[batch]`, or `[batch, labels]` if there are several. A
     /// missing label is NaN, which [`models::loss`](crate::models::loss()) masks.
     pub fn labels(&self) -> Tensor {
-        let labels = self.tensor(&self.batch().labels);
+        let labels = self.tensor(&self.batch().labels, |batch| &batch.labels);
         match self.inner.layout().schema.labels().len() {
             0 | 1 => labels,
             several => labels.view([self.len() as i64, several as i64]),
@@ -271,8 +314,8 @@ impl Step {
     /// Returns the sample weights, with shape `[batch]`. All ones if there is no weight column.
     pub fn weights(&self) -> Tensor {
         match self.batch().weights.as_slice() {
-            [] => Tensor::ones([self.len() as i64], (Kind::Float, self.context.device)),
-            weights => self.tensor(weights),
+            [] => Tensor::ones([self.len() as i64], (Kind::Float, self.link().device())),
+            weights => self.tensor(weights, |batch| &batch.weights),
         }
     }
 
@@ -283,8 +326,23 @@ impl Step {
         self.weights() / self.mean_weight()
     }
 
-    fn tensor(&self, values: &[f32]) -> Tensor {
-        Tensor::from_slice(values).to_device(self.context.device)
+    /// Returns `values` as a new tensor, which the caller may modify.
+    fn tensor(&self, values: &[f32], part: fn(&BatchOnDevice) -> &Part) -> Tensor {
+        match &self.on_device {
+            Some(batch) => part(batch).tensor().copy(),
+            None => Tensor::from_slice(values),
+        }
+    }
+
+    /// Returns the flat values and weights of the batch's [`Targets`], which must not be modified.
+    pub(crate) fn targets(&self) -> Result<(Tensor, Tensor)> {
+        let mean_weight = self.mean_weight();
+        if let Some(BatchOnDevice { targets: Some((values, weights)), .. }) = &self.on_device {
+            let weights = weights.tensor().f_div_scalar(mean_weight)?;
+            return Ok((values.tensor().shallow_clone(), weights));
+        }
+        let targets = Targets::new(self.schema(), self.batch(), mean_weight)?;
+        Ok((Tensor::f_from_slice(&targets.values)?, Tensor::f_from_slice(&targets.weights)?))
     }
 
     /// Pulls the embeddings of keys that are chosen during the step, such as sampled negatives.
@@ -297,9 +355,11 @@ impl Step {
     /// Fails if the pull fails or the loop has ended.
     pub fn lookup(&self, table: &TableHandle, keys: &[u64]) -> Result<Tensor> {
         let (rows, gather) = self.inner.lookup(table, keys)?;
-        let Context { device, trains, .. } = self.context;
-        let leaf = Leaf::new(rows.keys, rows.values, table.dim(), device, trains)?;
-        let gather = Gather::new(gather.bags, gather.width);
+        let mut upload = self.link().upload();
+        let trains = self.context.trains;
+        let leaf = Leaf::new(rows.keys, rows.values, table.dim(), trains, upload.as_mut());
+        let gather = Gather::new(gather, upload.as_mut());
+        upload.map_or(Ok(()), Upload::send)?;
         let rows = leaf.gather(&gather)?;
         self.lookups.borrow_mut().push((table.clone(), leaf, gather));
         Ok(rows)
@@ -314,30 +374,15 @@ impl Step {
     /// Fails if `loss` is not a scalar or depends on no variable. A non-finite loss is an error or
     /// skips the step, depending on [`OnNonFinite`].
     pub fn backward(self, loss: &Tensor) -> Result<Grads> {
-        let value = loss.f_double_value(&[]).map_err(|_| {
-            Error::usage(format!("the loss must be a scalar, but has shape {:?}", loss.size()))
-        })?;
-        if !self.inner.check_loss(value)? {
-            return Ok(Grads::skipped(self.inner));
+        if loss.numel() != 1 {
+            let shape = loss.size();
+            return Err(Error::usage(format!(
+                "the loss must be a scalar, but has shape {shape:?}"
+            )));
         }
-        let Step { inner, leaves, gathers, by_key, stacks, lookups, context } = self;
+        let Step { inner, leaves, gathers, by_key, stacks, lookups, context, .. } = self;
         let layout = inner.layout();
         let lookups = lookups.into_inner();
-        let observed = context.dense.iter().filter_map(|one| one.take_observed().transpose());
-        let observed = observed.collect::<Result<Vec<_>>>()?;
-        if !loss.requires_grad() {
-            let mut leaves =
-                leaves.iter().chain(lookups.iter().map(|(_, leaf, _)| leaf)).peekable();
-            if leaves.peek().is_some() && leaves.all(|leaf| leaf.keys.is_empty()) {
-                // All keys in this batch are missing, so there is nothing to train.
-                let tables = Vec::new();
-                let dense = Vec::new();
-                return Ok(Grads::new(tables, dense, observed, value, inner));
-            }
-            return Err(Error::usage(
-                "the loss depends on no variable, so there is nothing to train",
-            ));
-        }
         // Collect each leaf with its table and all of its gathers.
         let of_leaf = |leaf: usize| {
             let features = layout.features.iter().zip(gathers.iter().zip(&by_key));
@@ -359,25 +404,67 @@ impl Step {
             .chain(stacks.iter().map(|stack| &stack.value))
             .chain(trained.iter().map(|variable| &variable.tensor))
             .collect();
-        let gradients = Tensor::f_run_backward(&[loss], &inputs, false, false)?;
+        let gradients = match loss.requires_grad() {
+            true => Tensor::f_run_backward(&[loss], &inputs, false, false)?,
+            false => inputs.iter().map(|_| Tensor::new()).collect(),
+        };
+
+        // The loss is checked last, so that everything comes from a device in one transfer.
+        let mut download = context.link.download();
         let mut rest = gradients.as_slice();
         let mut sums = Vec::new();
+        let mut row_tickets = Vec::new();
         for ((_, leaf, gathers), inputs) in sources.iter().zip(&of_tables) {
             let (own, others) = rest.split_at(inputs.len());
             rest = others;
+            if let Some(gradient) = leaf.gradient_on_device(own) {
+                row_tickets.push((sums.len(), download.add(gradient)?));
+            }
             sums.push(leaf.gradient(gathers, own)?);
         }
         let (of_stacks, rest) = rest.split_at(stacks.len());
         for (stack, gradient) in stacks.iter().zip(of_stacks).filter(|(_, one)| one.defined()) {
             stack.scatter(&leaves, &layers(layout, &gathers), gradient, &mut sums)?;
         }
+        let mut dense_tickets = Vec::new();
+        for (&variable, gradient) in trained.iter().zip(rest).filter(|(_, one)| one.defined()) {
+            dense_tickets.push((variable, download.add(gradient)?));
+        }
+        let mut buffer_tickets = Vec::new();
+        for variable in context.dense.iter().filter(|variable| variable.buffer.is_some()) {
+            buffer_tickets.push((variable, download.add(&variable.tensor)?));
+        }
+        let loss_ticket = download.add(loss)?;
+        let mut received = download.receive()?;
+
+        let value = f64::from(received.take(loss_ticket)[0]);
+        if !inner.check_loss(value)? {
+            return Ok(Grads::skipped(inner));
+        }
+        let mut observed = Vec::new();
+        for (variable, ticket) in buffer_tickets {
+            observed.extend(variable.take_observed(received.take(ticket))?);
+        }
+        // If all keys of this batch are missing, a valid model may have nothing to train.
+        let lacks_keys =
+            !sources.is_empty() && sources.iter().all(|(_, leaf, _)| leaf.keys.is_empty());
+        if !(loss.requires_grad() || lacks_keys) {
+            return Err(Error::usage(
+                "the loss depends on no variable, so there is nothing to train",
+            ));
+        }
+        for (index, ticket) in row_tickets {
+            sums[index] = Some(received.take(ticket));
+        }
         let tables = sources.iter().zip(sums).filter_map(|(&(table, leaf, _), sums)| {
             Some(TableGradient { gradient: sums?, table: table.clone(), keys: leaf.keys.clone() })
         });
-        let dense: Vec<(String, _, Tensor)> = (trained.iter().zip(rest))
-            .filter(|(_, gradient)| gradient.defined())
-            .map(|(variable, gradient)| {
-                (variable.name.clone(), variable.id, gradient.shallow_clone())
+        let dense = (dense_tickets.into_iter())
+            .map(|(variable, ticket)| DenseGradient {
+                name: variable.name.clone(),
+                id: variable.id,
+                shape: variable.tensor.size(),
+                values: received.take(ticket),
             })
             .collect();
         let tables = TableGradient::merge(tables.collect());

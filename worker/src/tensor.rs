@@ -5,3 +5,4 @@ pub mod device;
 pub(crate) mod memory;
 pub(crate) mod rows;
 pub(crate) mod stack;
+pub(crate) mod transfer;

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use tch::{Device, Kind, Tensor};
+use tch::{Device, Tensor};
 
 use crate::step::Context;
 use crate::{
@@ -111,7 +111,6 @@ forward!(Steps {
         fn waited() -> Duration;
         fn validation_summary() -> ValidationSummary;
         fn staleness() -> Staleness;
-        fn report() -> crate::LoopReport;
     }
 });
 
@@ -135,6 +134,13 @@ impl Steps {
             Some(step) => self.begin(step).map(Some),
             None => self.make_exact().map(|()| None),
         }
+    }
+
+    /// Returns where the time of the steps so far has gone, and what limits the loop.
+    #[must_use]
+    pub fn report(&self) -> crate::LoopReport {
+        let report = self.inner.report();
+        self.context.link.waited().map_or(report, |waited| report.with_device(waited, false))
     }
 
     fn begin(&mut self, step: engine::Step) -> Result<Step> {
@@ -164,9 +170,9 @@ impl Steps {
         if step.wants_scores() {
             let width = step.schema().labels().len();
             let logits = logits.f_detach()?.f_reshape([step.len() as i64, width as i64])?;
-            let first = logits.f_select(1, 0)?.f_to_kind(Kind::Float)?.f_contiguous()?;
+            let first = step.link().floats(&logits.f_select(1, 0)?)?;
             let labels = Vec::from_iter(step.batch().labels.iter().step_by(width).copied());
-            self.inner.score(&Vec::<f32>::try_from(first)?, &labels, &step.batch().weights);
+            self.inner.score(&first, &labels, &step.batch().weights);
         }
         Ok(())
     }

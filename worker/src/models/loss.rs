@@ -1,4 +1,3 @@
-use downpour_engine::Targets;
 use tch::{Kind, Reduction, Tensor};
 
 use super::Objective;
@@ -6,7 +5,7 @@ use crate::{Error, Result, Step};
 
 /// Returns the scalar loss that the step's schema defines: the sum of each label's mean loss times
 /// its `loss_weight`, with sample and class weights, and with missing labels masked (see
-/// [`Targets`]). The sample weights are those of [`Step::loss_weights`].
+/// [`Targets`](crate::Targets)). The sample weights are those of [`Step::loss_weights`].
 /// A label that names no objective is binary.
 ///
 /// `outputs` holds logits for binary labels and predictions for regressions.
@@ -25,11 +24,9 @@ pub fn loss(outputs: &Tensor, step: &Step) -> Result<Tensor> {
             outputs.size()
         )));
     }
-    let targets = Targets::new(step.schema(), step.batch(), step.mean_weight())?;
-    let tensor = |values: &[f32]| {
-        Tensor::f_from_slice(values)?.f_view(shape.as_slice())?.f_to_device(outputs.device())
-    };
-    let values = tensor(&targets.values)?;
+    let (values, weights) = step.targets()?;
+    let like_outputs = |flat: &Tensor| flat.f_view(shape.as_slice())?.f_to_device(outputs.device());
+    let values = like_outputs(&values)?;
     let squared_error = || outputs.f_mse_loss(&values, Reduction::None);
     let cross_entropy = || {
         outputs.f_binary_cross_entropy_with_logits::<Tensor>(&values, None, None, Reduction::None)
@@ -40,9 +37,13 @@ pub fn loss(outputs: &Tensor, step: &Step) -> Result<Tensor> {
         (_, false) => cross_entropy()?,
         (false, true) => squared_error()?,
         (true, true) => {
-            let is_binary = Tensor::f_from_slice(&is_binary)?.f_to_device(outputs.device())?;
-            cross_entropy()?.f_where_self(&is_binary, &squared_error()?)?
+            let both = [squared_error()?, cross_entropy()?];
+            let mut columns = Vec::new();
+            for (label, &is_binary) in is_binary.iter().enumerate() {
+                columns.push(both[usize::from(is_binary)].f_select(1, label as i64)?);
+            }
+            Tensor::f_stack(&columns, 1)?
         }
     };
-    Ok(losses.f_mul(&tensor(&targets.weights)?)?.f_sum(Kind::Float)?)
+    Ok(losses.f_mul(&like_outputs(&weights)?)?.f_sum(Kind::Float)?)
 }

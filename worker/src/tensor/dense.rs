@@ -47,6 +47,11 @@ impl DenseVariable {
     /// Overwrites the tensor in place. Calling this between a forward pass and its backward pass
     /// produces wrong gradients without any error.
     pub(crate) fn write(&self, values: &[f32]) -> Result<()> {
+        self.write_from(values, &Tensor::f_from_slice(values)?)
+    }
+
+    /// Like [`DenseVariable::write`], but copies from `source`, a flat tensor of the same values.
+    pub(crate) fn write_from(&self, values: &[f32], source: &Tensor) -> Result<()> {
         if let Some(Buffer { rule, known }) = &self.buffer {
             let new = KnownValues { values: values.to_vec(), is_after_step: false };
             let old = std::mem::replace(&mut *known.lock(), new);
@@ -62,15 +67,15 @@ impl DenseVariable {
                 )));
             }
         }
-        let source = Tensor::f_from_slice(values)?.f_view(self.tensor.size().as_slice())?;
+        let source = source.f_view(self.tensor.size().as_slice())?;
         tch::no_grad(|| self.tensor.shallow_clone().f_copy_(&source))?;
         Ok(())
     }
 
     /// Returns what to push for the change of a buffer since the last write or call, if any.
-    pub(crate) fn take_observed(&self) -> Result<Option<(VariableId, Vec<f32>)>> {
+    /// `after` has the tensor's current values.
+    pub(crate) fn take_observed(&self, after: Vec<f32>) -> Result<Option<(VariableId, Vec<f32>)>> {
         let Some(Buffer { rule, known }) = &self.buffer else { return Ok(None) };
-        let after = floats(&self.tensor)?;
         let mut known = known.lock();
         let is_lowered = || known.values.iter().zip(&after).any(|(old, new)| new < old);
         let observed = match rule {

@@ -46,6 +46,55 @@ pub(crate) fn with_rows<T>(tensor: &Tensor, read: impl FnOnce(&[f32], usize) -> 
     Ok(read(unsafe { std::slice::from_raw_parts(tensor.data_ptr().cast::<f32>(), floats) }, stride))
 }
 
+/// Host memory from which a device copies, and into which it copies. It is pinned for a GPU.
+#[derive(Debug, Default)]
+pub(crate) struct HostBuffer {
+    /// A contiguous `f32` tensor of at least `len` elements, which shares its memory with no other.
+    memory: Option<Tensor>,
+    len: usize,
+}
+
+impl HostBuffer {
+    /// Sets the number of floats, and leaves their values unspecified.
+    pub(crate) fn resize(&mut self, len: usize, device: Device) -> Result<()> {
+        if self.memory.as_ref().map_or(0, Tensor::numel) < len {
+            // Pinning is slow, so the buffer grows in few steps.
+            let capacity = len.next_power_of_two() as i64;
+            let memory = Tensor::f_zeros([capacity], (Kind::Float, Device::Cpu))?;
+            // `pin_memory` prints a warning about the device, which tch cannot omit.
+            let memory =
+                if device.is_cuda() { memory.f_internal_pin_memory(device)? } else { memory };
+            self.memory = Some(memory);
+        }
+        self.len = len;
+        Ok(())
+    }
+
+    pub(crate) fn floats(&mut self) -> &mut [f32] {
+        let Some(memory) = &self.memory else { return &mut [] };
+        // SAFETY: The memory has at least `len` initialized floats. Only this buffer's methods
+        // access it, and their copies have ended when they return.
+        unsafe { std::slice::from_raw_parts_mut(memory.data_ptr().cast::<f32>(), self.len) }
+    }
+
+    /// Returns the floats as a new tensor on `device`.
+    pub(crate) fn copy_to(&self, device: Device) -> Result<Tensor> {
+        let mut copy = Tensor::f_empty([self.len as i64], (Kind::Float, device))?;
+        if let Some(memory) = &self.memory {
+            copy.f_copy_(&memory.f_narrow(0, 0, self.len as i64)?)?;
+        }
+        Ok(copy)
+    }
+
+    /// Overwrites the floats with a flat tensor of their length, which requires no gradient.
+    pub(crate) fn copy_from(&mut self, source: &Tensor) -> Result<()> {
+        if let Some(memory) = &self.memory {
+            memory.f_narrow(0, 0, self.len as i64)?.f_copy_(source)?;
+        }
+        Ok(())
+    }
+}
+
 /// Configures the C allocator to keep freed memory for reuse.
 ///
 /// By default, the allocator returns each step's large tensors to the OS, which then has to zero

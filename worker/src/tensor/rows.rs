@@ -8,10 +8,10 @@ use std::cell::RefCell;
 use std::ops::Range;
 
 use downpour_engine::batch::{self, JaggedIndices, Spacing, UniqueKeys};
-use tch::{Device, Kind, Tensor};
+use tch::{Kind, Tensor};
 
-use super::dense::floats;
 use super::memory::{filled, with_rows};
+use super::transfer::{Part, Upload};
 use crate::Result;
 
 /// The pulled rows of one table, with shape `[keys, dim]`, into which gradients are accumulated.
@@ -28,15 +28,63 @@ pub(crate) struct Leaf {
 enum Rows {
     Host(Vec<f32>),
     /// Rows on a non-CPU device, where LibTorch gathers and differentiates.
-    Device(Tensor),
+    Device(Part),
 }
 
 /// Selects the rows of a feature, and caches the tensors that were gathered for it.
 #[derive(Debug)]
 pub(crate) struct Gather {
     pub(crate) index: batch::Gather,
+    /// The same index, if the rows are on a device.
+    on_device: Option<DeviceIndex>,
     /// The tensors gathered so far.
     gathered: RefCell<Vec<Gathered>>,
+}
+
+#[derive(Debug)]
+struct DeviceIndex {
+    /// The row of each key.
+    positions: Part,
+    bags: DeviceBags,
+}
+
+#[derive(Debug)]
+enum DeviceBags {
+    OneEach,
+    Pooled {
+        offsets: Part,
+        coefficients: Option<Part>,
+    },
+    /// The results of [`JaggedIndices::padded`].
+    Padded {
+        positions: Part,
+        coefficients: Part,
+        mask: Part,
+    },
+}
+
+impl DeviceIndex {
+    fn new(index: &batch::Gather, upload: &mut Upload<'_>) -> Self {
+        let bags = &index.bags;
+        let positions = upload.indices(bags.positions.iter().copied());
+        let bags = match index.width {
+            Some(width) => {
+                let (positions, coefficients, mask) = bags.padded(width);
+                DeviceBags::Padded {
+                    positions: upload.indices(positions.into_iter().map(|row| row as u32)),
+                    coefficients: upload.floats(coefficients),
+                    mask: upload.floats(mask),
+                }
+            }
+            None if bags.one_each() => DeviceBags::OneEach,
+            None => DeviceBags::Pooled {
+                offsets: upload.indices(bags.offsets.iter().copied()),
+                coefficients: (!bags.coefficients.is_empty())
+                    .then(|| upload.floats(bags.coefficients.clone())),
+            },
+        };
+        Self { positions, bags }
+    }
 }
 
 /// A gathered tensor and the range of row columns that it covers.
@@ -47,31 +95,47 @@ struct Gathered {
 }
 
 impl Gather {
-    pub(crate) fn new(bags: JaggedIndices, width: Option<usize>) -> Self {
-        Self { index: batch::Gather { bags, width }, gathered: RefCell::default() }
+    /// Creates a gather for a leaf on the CPU, or with `upload` for one on its device.
+    pub(crate) fn new(index: batch::Gather, upload: Option<&mut Upload<'_>>) -> Self {
+        let on_device = upload.map(|upload| DeviceIndex::new(&index, upload));
+        Self { index, on_device, gathered: RefCell::default() }
+    }
+
+    /// Returns a gather in which each key is a bag of its own, without a weight.
+    pub(crate) fn unpooled(&self) -> Self {
+        let bags = JaggedIndices::single(self.index.bags.positions.clone());
+        let on_device = self
+            .on_device
+            .as_ref()
+            .map(|own| DeviceIndex { positions: own.positions.clone(), bags: DeviceBags::OneEach });
+        Self { index: batch::Gather { bags, width: None }, on_device, gathered: RefCell::default() }
+    }
+
+    /// Returns a new, flat tensor with 1 for each key of a padded feature, and 0 for its padding.
+    pub(crate) fn mask(&self, width: usize) -> Tensor {
+        match &self.on_device {
+            Some(DeviceIndex { bags: DeviceBags::Padded { mask, .. }, .. }) => mask.tensor().copy(),
+            _ => Tensor::from_slice(&self.index.bags.padded(width).2),
+        }
     }
 }
 
 impl Leaf {
-    /// Creates a leaf from `dim` floats per key. If `trains` is false, as in evaluation, it tracks
-    /// no gradients.
+    /// Creates a leaf from `dim` floats per key, on the CPU or on the device of `upload`. If
+    /// `trains` is false, as in evaluation, it tracks no gradients.
     pub(crate) fn new(
         keys: UniqueKeys,
         values: Vec<f32>,
         dim: u32,
-        device: Device,
         trains: bool,
-    ) -> Result<Self> {
-        let rows = match device {
-            Device::Cpu => Rows::Host(values),
-            _ => Rows::Device(
-                Tensor::f_from_slice(&values)?
-                    .f_view([keys.len() as i64, i64::from(dim)])?
-                    .f_to_device(device)?
-                    .f_set_requires_grad(trains)?,
-            ),
+        upload: Option<&mut Upload<'_>>,
+    ) -> Self {
+        let dim = dim as usize;
+        let rows = match upload {
+            None => Rows::Host(values),
+            Some(upload) => Rows::Device(upload.leaf(values, dim, trains)),
         };
-        Ok(Self { keys, dim: dim as usize, trains, rows })
+        Self { keys, dim, trains, rows }
     }
 
     /// Returns the pooled embeddings, `[bags, dim]`. A padded feature gives `[bags, width, dim]`,
@@ -91,7 +155,7 @@ impl Leaf {
             Rows::Device(rows) => {
                 let start = floats.start as i64;
                 let length = floats.len() as i64;
-                self.gather_on_device(rows, gather)?.f_narrow(-1, start, length)?
+                self.gather_on_device(rows.tensor(), gather)?.f_narrow(-1, start, length)?
             }
         };
         // Do not cache a tensor gathered under `tch::no_grad`, because a later call may need its
@@ -140,47 +204,36 @@ impl Leaf {
     }
 
     fn gather_on_device(&self, rows: &Tensor, gather: &Gather) -> Result<Tensor> {
-        let device = rows.device();
-        let bags = &gather.index.bags;
-        let on_device = |values: Vec<i64>| Tensor::f_from_slice(&values)?.f_to_device(device);
-        let wide = |values: &[u32]| on_device(values.iter().map(|&value| value.into()).collect());
-        if bags.positions.is_empty() {
-            return Ok(Tensor::f_zeros(
-                self.shape(gather, self.dim).as_slice(),
-                (Kind::Float, device),
-            )?);
+        let Some(DeviceIndex { positions, bags }) = &gather.on_device else {
+            unreachable!("a gather travels with its leaf")
+        };
+        let shape = self.shape(gather, self.dim);
+        if gather.index.bags.positions.is_empty() {
+            return Ok(Tensor::f_zeros(shape.as_slice(), (Kind::Float, rows.device()))?);
         }
-        if let Some(width) = gather.index.width {
-            let (positions, coefficients, mask) = bags.padded(width);
-            let column =
-                |values: &[f32]| Tensor::f_from_slice(values)?.f_to_device(device)?.f_unsqueeze(1);
-            let rows = rows.f_index_select(0, &on_device(positions)?)?;
+        let pooled = match bags {
+            DeviceBags::OneEach => rows.f_index_select(0, positions.tensor())?,
+            DeviceBags::Pooled { offsets, coefficients } => {
+                let (pooled, ..) = Tensor::f_embedding_bag(
+                    rows,
+                    positions.tensor(),
+                    offsets.tensor(),
+                    false,
+                    EMBEDDING_BAG_SUM,
+                    false,
+                    coefficients.as_ref().map(Part::tensor),
+                    true,
+                )?;
+                pooled
+            }
             // Padding points at row 0. Mask it, because a NaN gradient times zero would still reach
             // that row.
-            return Ok(rows
-                .f_mul(&column(&coefficients)?)?
-                .f_masked_fill(&column(&mask)?.f_eq(0.0)?, 0.0)?
-                .f_view(self.shape(gather, self.dim).as_slice())?);
-        }
-        let positions = wide(&bags.positions)?;
-        if bags.one_each() {
-            return Ok(rows.f_index_select(0, &positions)?);
-        }
-        let offsets = wide(&bags.offsets)?;
-        let coefficients = match bags.coefficients.as_slice() {
-            [] => None,
-            some => Some(Tensor::f_from_slice(some)?.f_to_device(device)?),
+            DeviceBags::Padded { positions, coefficients, mask } => rows
+                .f_index_select(0, positions.tensor())?
+                .f_mul(&coefficients.tensor().f_unsqueeze(1)?)?
+                .f_masked_fill(&mask.tensor().f_unsqueeze(1)?.f_eq(0.0)?, 0.0)?
+                .f_view(shape.as_slice())?,
         };
-        let (pooled, ..) = Tensor::f_embedding_bag(
-            rows,
-            &positions,
-            &offsets,
-            false,
-            EMBEDDING_BAG_SUM,
-            false,
-            coefficients.as_ref(),
-            true,
-        )?;
         Ok(pooled)
     }
 
@@ -192,7 +245,9 @@ impl Leaf {
             Rows::Host(_) => self.for_each_gathered(gathers, |_, gathered| {
                 inputs.push(gathered.value.shallow_clone());
             }),
-            Rows::Device(rows) if !self.keys.is_empty() => inputs.push(rows.shallow_clone()),
+            Rows::Device(rows) if !self.keys.is_empty() => {
+                inputs.push(rows.tensor().shallow_clone())
+            }
             Rows::Device(_) => {}
         }
         inputs
@@ -208,18 +263,22 @@ impl Leaf {
         }
     }
 
-    /// Computes the gradient of the rows from the gradients of [`Leaf::inputs`]. Returns `None` if
-    /// the loss depends on none of them.
+    /// Finds the gradient of a leaf on a device among the gradients of [`Leaf::inputs`].
+    pub(crate) fn gradient_on_device<'a>(&self, gradients: &'a [Tensor]) -> Option<&'a Tensor> {
+        let is_on_device = matches!(self.rows, Rows::Device(_));
+        gradients.first().filter(|gradient| is_on_device && gradient.defined())
+    }
+
+    /// Computes the gradient of a leaf on the CPU from the gradients of [`Leaf::inputs`]. Returns
+    /// `None` if the loss depends on none of them, or if the leaf is on a device.
     pub(crate) fn gradient(
         &self,
         gathers: &[&Gather],
         gradients: &[Tensor],
     ) -> Result<Option<Vec<f32>>> {
-        if gradients.iter().all(|gradient| !gradient.defined()) {
+        let is_on_device = matches!(self.rows, Rows::Device(_));
+        if is_on_device || gradients.iter().all(|gradient| !gradient.defined()) {
             return Ok(None);
-        }
-        if let Rows::Device(_) = self.rows {
-            return Ok(Some(floats(&gradients[0])?));
         }
         let mut sums = self.zeros();
         let mut gradients = gradients.iter();
@@ -266,7 +325,9 @@ mod tests {
     use downpour_client::Arrangement;
     use downpour_engine::batch::unique;
 
+    use crate::tensor::dense::floats;
     use crate::tensor::stack::{Stack, stack_on_device};
+    use crate::tensor::transfer::Link;
 
     #[derive(Deserialize)]
     struct Golden {
@@ -302,28 +363,42 @@ mod tests {
             (keys, bags)
         }
 
-        fn leaf(&self, keys: UniqueKeys) -> Leaf {
-            let values: Vec<f32> =
-                keys.iter().flat_map(|&key| self.table[key as usize].clone()).collect();
-            Leaf::new(keys, values, self.dim, Device::Cpu, true).unwrap()
+        fn values(&self, keys: &[u64]) -> Vec<f32> {
+            keys.iter().flat_map(|&key| self.table[key as usize].clone()).collect()
         }
     }
 
-    impl Leaf {
-        /// Returns a copy that uses the code path of non-CPU devices.
-        fn on_device(&self) -> Self {
-            let Rows::Host(rows) = &self.rows else { unreachable!() };
-            let rows = Tensor::from_slice(rows).view([-1, self.dim as i64]);
-            let rows = Rows::Device(rows.set_requires_grad(true));
-            Self { keys: self.keys.clone(), rows, ..*self }
-        }
+    fn pooled(bags: JaggedIndices) -> batch::Gather {
+        batch::Gather { bags, width: None }
+    }
+
+    fn padded(bags: JaggedIndices, width: usize) -> batch::Gather {
+        batch::Gather { bags, width: Some(width) }
+    }
+
+    /// Returns a leaf with its gathers, for the code path of the CPU and for that of other devices.
+    fn on_both_paths<const N: usize>(
+        keys: &[u64],
+        values: &[f32],
+        dim: u32,
+        indices: impl Fn() -> [batch::Gather; N],
+    ) -> [(Leaf, [Gather; N]); 2] {
+        [Link::new(tch::Device::Cpu), Link::copying_on_cpu()].map(|link| {
+            let mut upload = link.upload();
+            let leaf = Leaf::new(keys.to_vec(), values.to_vec(), dim, true, upload.as_mut());
+            let gathers = indices().map(|index| Gather::new(index, upload.as_mut()));
+            upload.map_or(Ok(()), Upload::send).unwrap();
+            (leaf, gathers)
+        })
     }
 
     fn gradient_of(leaf: &Leaf, gather: &Gather, upstream: &[f32]) -> Vec<f32> {
         let value = leaf.gather(gather).unwrap();
         let loss = (&value * Tensor::from_slice(upstream).view_as(&value)).sum(Kind::Float);
         let gradients = Tensor::run_backward(&[loss], &leaf.inputs(&[gather]), false, false);
-        leaf.gradient(&[gather], &gradients).unwrap().expect("the loss depends on the leaf")
+        let on_device = leaf.gradient_on_device(&gradients).map(|own| floats(own).unwrap());
+        let on_host = leaf.gradient(&[gather], &gradients).unwrap();
+        on_host.xor(on_device).expect("the loss depends on the leaf")
     }
 
     fn near(found: &[f32], wanted: &[f32], context: &str) {
@@ -339,36 +414,28 @@ mod tests {
         assert_eq!(golden.cases.len(), 9);
         for (number, case) in golden.cases.iter().enumerate() {
             let context = format!("case {number}, {:?}", case.pool);
-            let (keys, bags) = case.bags();
-            let leaf = case.leaf(keys);
-            let gather = Gather::new(bags, None);
-            let pooled = leaf.gather(&gather).unwrap();
-            near(&floats(&pooled).unwrap(), &case.output.concat(), &context);
-            let on_device = leaf.on_device();
-            let Rows::Device(rows) = &on_device.rows else { unreachable!() };
-            let pooled_on_device = on_device.gather_on_device(rows, &gather).unwrap();
-            near(&floats(&pooled_on_device).unwrap(), &case.output.concat(), &context);
-            let gradient = gradient_of(&leaf, &gather, &case.upstream.concat());
-            let fresh = Gather::new(gather.index.bags, None);
-            let gradient_on_device = gradient_of(&on_device, &fresh, &case.upstream.concat());
-            near(&gradient_on_device, &gradient, &context);
-            let mut of_table = vec![0.0; case.gradient.concat().len()];
-            let dim = case.dim as usize;
-            for (i, &key) in leaf.keys.iter().enumerate() {
-                let row = &gradient[i * dim..(i + 1) * dim];
-                of_table[key as usize * dim..][..dim].copy_from_slice(row);
+            let (keys, _) = case.bags();
+            let indices = || [pooled(case.bags().1)];
+            for (leaf, [gather]) in on_both_paths(&keys, &case.values(&keys), case.dim, indices) {
+                let output = floats(&leaf.gather(&gather).unwrap()).unwrap();
+                near(&output, &case.output.concat(), &context);
+                let gradient = gradient_of(&leaf, &gather, &case.upstream.concat());
+                let mut of_table = vec![0.0; case.gradient.concat().len()];
+                let dim = case.dim as usize;
+                for (i, &key) in leaf.keys.iter().enumerate() {
+                    let row = &gradient[i * dim..(i + 1) * dim];
+                    of_table[key as usize * dim..][..dim].copy_from_slice(row);
+                }
+                near(&of_table, &case.gradient.concat(), &context);
             }
-            near(&of_table, &case.gradient.concat(), &context);
         }
     }
 
     #[test]
     fn feature_without_keys_is_zero_and_has_no_gradient() {
-        let host = Leaf::new(Vec::new(), Vec::new(), 4, Device::Cpu, true).unwrap();
-        for leaf in [host.on_device(), host] {
-            let bags = || JaggedIndices::new(Pooling::Mean, Vec::new(), &[0, 0, 0], &[]);
-            let pooled = Gather::new(bags(), None);
-            let padded = Gather::new(bags(), Some(3));
+        let bags = || JaggedIndices::new(Pooling::Mean, Vec::new(), &[0, 0, 0], &[]);
+        let indices = || [pooled(bags()), padded(bags(), 3)];
+        for (leaf, [pooled, padded]) in on_both_paths(&[], &[], 4, indices) {
             assert_eq!(floats(&leaf.gather(&pooled).unwrap()).unwrap(), [0.0; 8]);
             assert_eq!(leaf.gather(&padded).unwrap().size(), [2, 3, 4]);
             assert!(!leaf.gather(&pooled).unwrap().requires_grad());
@@ -378,31 +445,31 @@ mod tests {
 
     #[test]
     fn padding_is_zero_and_blocks_gradients() {
-        let values = vec![1.0, 2.0, 3.0, 4.0];
-        let host = Leaf::new(vec![5, 9], values, 2, Device::Cpu, true).unwrap();
-        for leaf in [host.on_device(), host] {
-            let bags = JaggedIndices::new(Pooling::Padded, vec![1, 0, 1], &[0, 2, 2, 3], &[]);
-            let gather = Gather::new(bags, Some(2));
+        let bags = || JaggedIndices::new(Pooling::Padded, vec![1, 0, 1], &[0, 2, 2, 3], &[]);
+        let values = [1.0, 2.0, 3.0, 4.0];
+        for (leaf, [gather]) in on_both_paths(&[5, 9], &values, 2, || [padded(bags(), 2)]) {
             let rows = leaf.gather(&gather).unwrap();
             assert_eq!(rows.size(), [3, 2, 2]);
             let wanted = [3.0, 4.0, 1.0, 2.0, 0.0, 0.0, 0.0, 0.0, 3.0, 4.0, 0.0, 0.0];
             assert_eq!(floats(&rows).unwrap(), wanted);
             let upstream = wanted.map(|value| if value == 0.0 { f32::NAN } else { 1.0 });
             assert_eq!(gradient_of(&leaf, &gather, &upstream), [1.0, 1.0, 2.0, 2.0]);
+            assert_eq!(floats(&gather.mask(2)).unwrap(), [1.0, 1.0, 0.0, 0.0, 1.0, 1.0]);
+            let unpooled = leaf.gather(&gather.unpooled()).unwrap();
+            assert_eq!(floats(&unpooled).unwrap(), [3.0, 4.0, 1.0, 2.0, 3.0, 4.0]);
         }
     }
 
     #[test]
     fn stacking_is_identical_on_cpu_and_device_paths() {
-        let host = Leaf::new(vec![5, 9], vec![1.0, 2.0, 3.0, 4.0], 2, Device::Cpu, true).unwrap();
-        let one = Gather::new(JaggedIndices::single(vec![1, 0]), None);
-        let padded =
-            Gather::new(JaggedIndices::new(Pooling::Padded, vec![1, 0], &[0, 2, 2], &[]), Some(3));
-        let layers = [(0, &one), (0, &padded)];
-        let on_device = stack_on_device(&[host.on_device()], &layers, [0..1, 1..2].into_iter())
-            .unwrap()
-            .remove(1);
-        for stacked in [on_device, Stack::new(&[host], &layers, 1..2).unwrap().value] {
+        let bags = || JaggedIndices::new(Pooling::Padded, vec![1, 0], &[0, 2, 2], &[]);
+        let indices = || [pooled(JaggedIndices::single(vec![1, 0])), padded(bags(), 3)];
+        let [host, device] = on_both_paths(&[5, 9], &[1.0, 2.0, 3.0, 4.0], 2, indices);
+        let layers = device.1.each_ref().map(|gather| (0, gather));
+        let parts = [0..1, 1..2].into_iter();
+        let on_device = stack_on_device(&[device.0], &layers, parts).unwrap().remove(1);
+        let layers = host.1.each_ref().map(|gather| (0, gather));
+        for stacked in [on_device, Stack::new(&[host.0], &layers, 1..2).unwrap().value] {
             assert_eq!((stacked.size(), stacked.requires_grad()), (vec![2, 2, 1], true));
             assert_eq!(floats(&stacked).unwrap(), [4.0, 6.0, 2.0, 0.0]);
         }
@@ -410,9 +477,8 @@ mod tests {
 
     #[test]
     fn gather_under_no_grad_does_not_prevent_training() {
-        let host = Leaf::new(vec![5, 9], vec![1.0, 2.0], 1, Device::Cpu, true).unwrap();
-        for leaf in [host.on_device(), host] {
-            let gather = Gather::new(JaggedIndices::single(vec![1, 0, 1]), None);
+        let indices = || [pooled(JaggedIndices::single(vec![1, 0, 1]))];
+        for (leaf, [gather]) in on_both_paths(&[5, 9], &[1.0, 2.0], 1, indices) {
             let seen = tch::no_grad(|| floats(&leaf.gather(&gather).unwrap())).unwrap();
             assert_eq!(seen, [2.0, 1.0, 2.0]);
             assert_eq!(gradient_of(&leaf, &gather, &[1.0; 3]), [1.0, 2.0]);
@@ -421,9 +487,9 @@ mod tests {
 
     #[test]
     fn gradients_of_features_sharing_a_row_are_summed() {
-        let leaf = Leaf::new(vec![5, 9], vec![0.0; 2], 1, Device::Cpu, true).unwrap();
+        let leaf = Leaf::new(vec![5, 9], vec![0.0; 2], 1, true, None);
         let gathers = [vec![0, 1], vec![1, 1], vec![0, 0]]
-            .map(|p| Gather::new(JaggedIndices::single(p), None));
+            .map(|positions| Gather::new(pooled(JaggedIndices::single(positions)), None));
         let [one, two, unused] = &gathers;
         let all = [one, unused, two];
         let loss = Tensor::cat(&[leaf.gather(one).unwrap(), leaf.gather(two).unwrap()], 1);
