@@ -1,8 +1,9 @@
 # syntax=docker/dockerfile:1
-# Builds the three images. Run from the repository root:
+# Builds the four images. Run from the repository root:
 #     docker build -f deploy/k8s/Dockerfile --target server -t downpour:0.1.0 .
 #     docker build -f deploy/k8s/Dockerfile --target python -t downpour-python:0.1.0 .
 #     docker build -f deploy/k8s/Dockerfile --target worker -t downpour-worker:0.1.0 .
+#     docker build -f deploy/k8s/Dockerfile --target worker-cuda -t downpour-worker:0.1.0-cuda .
 # With `--build-context dist=target/dist`, they get the wheel of `cargo xtask dist`.
 # They are for the machine that builds them, or for `--platform linux/arm64` or `linux/amd64`.
 
@@ -71,6 +72,19 @@ RUN packages=$(python -c "import site; print(site.getsitepackages()[0])") \
     && ln "$packages"/onnxruntime/capi/libonnxruntime.so.* /usr/local/bin/libonnxruntime.so
 # The worker's link-time path to LibTorch exists only in the build stage.
 ENV LD_LIBRARY_PATH=/usr/local/lib/downpour
+USER 65532:65532
+
+# The same workers for `--device cuda`. They load libtorch_cuda.so from this PyTorch at run time, so
+# it must be the release that `cargo xtask libtorch` downloads.
+FROM worker AS worker-cuda
+USER root
+RUN pip install --no-cache-dir torch==2.11.0
+# The worker finds the library as this check does. Loading it needs no driver.
+RUN python3 -c "import ctypes, importlib.util; \
+[package] = importlib.util.find_spec('torch').submodule_search_locations; \
+ctypes.CDLL(package + '/lib/libtorch_cuda.so')"
+# NVIDIA's container runtime then mounts the driver for the GPUs that the container is given.
+ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility
 USER 65532:65532
 
 # Coordinators, parameter servers, model servers and psctl. This is the default target.

@@ -98,5 +98,8 @@ mod tests {
             let tested = pin(include_str!("../requirements/full.txt"), prefix);
             assert_eq!(pin(include_str!("../../deploy/k8s/Dockerfile"), prefix), tested);
         }
+        let linked = include_str!("libtorch.rs").replace('"', " ");
+        let loaded = pin(include_str!("../../deploy/k8s/Dockerfile"), "torch==");
+        assert!(linked.split_whitespace().any(|word| word == loaded), "{loaded} is not linked");
     }
 }
