@@ -3,6 +3,7 @@
 use clap::Args;
 use downpour_node::config::{Common, Options, Problem, check_host_port};
 use downpour_node::metrics::Registry;
+use downpour_threads::cores;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -148,11 +149,6 @@ impl Config {
     pub(crate) fn serving_cores(&self) -> usize {
         self.data_threads().min(cores())
     }
-}
-
-/// Returns the number of cores available to the process.
-fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 impl Options for Config {

@@ -154,7 +154,7 @@ impl Puller {
                     return Ok(None);
                 }
                 let bytes = self.servers.message_bytes();
-                let lanes = self.servers.lanes();
+                let lanes = self.servers.lanes(Work::reply_bytes(&work));
                 queue.extend(Plan::messages(&mut work, bytes, lanes, |shard| state.route(shard)));
                 retry_at = Instant::now() + BACKOFF.delay(u64::from(attempts), attempts);
             }
@@ -347,7 +347,7 @@ impl Message {
 mod tests {
     use super::*;
     use crate::control::state::tests::state;
-    use crate::transport::servers::Transport;
+    use crate::transport::servers::{Lanes, Transport};
     use downpour_core::id::{SessionId, ShardId};
     use downpour_core::model::init::Init;
     use downpour_core::model::optimizer::{OptimizerSpec, Sgd};
@@ -367,7 +367,7 @@ mod tests {
             job: JobId(1),
             session: SessionId(1),
             watched: JobWatch::new(state),
-            servers: Servers::new(SessionId(1), Transport::Grpc, 1),
+            servers: Servers::new(SessionId(1), Transport::Grpc, Lanes::new(1, 1)),
             ended: watch::Sender::new(None),
             deadline: Duration::from_secs(1),
         }
@@ -390,7 +390,8 @@ mod tests {
         let state = puller.watched.current();
         let (plan, mut work) =
             Plan::new(&state.view, &tables, None, false, MESSAGE_BYTES).expect("a plan");
-        let messages = Plan::messages(&mut work, MESSAGE_BYTES, 1, |shard| state.route(shard));
+        let messages =
+            Plan::messages(&mut work, MESSAGE_BYTES, Lanes::new(1, 1), |shard| state.route(shard));
         let mut left = 0;
         for message in messages {
             let request = plan.request(JobId(1), &message, &tables, None);

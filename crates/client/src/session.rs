@@ -20,6 +20,7 @@ use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, SessionId, VariableId};
 use downpour_core::model::difference::Difference;
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec};
+use downpour_proto::frame::LANES;
 use downpour_proto::v1::{self, SessionKind};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -80,6 +81,9 @@ pub struct SessionOptions {
     pub in_flight_bytes_max: usize,
     /// The transport for pulls and pushes. Default: [`Transport::Framed`].
     pub transport: Transport,
+    /// The most server threads that work on one large pull or push, up to 64. Each needs two
+    /// connections. They are divided among the servers, but each server gets one. Default: 2.
+    pub lanes_max: u32,
     /// If true, [`Session::define`] leaves the optimizers of existing variables alone, so that the
     /// caller can change them later with [`Session::change_optimizers`]. Default: false.
     pub defer_optimizers: bool,
@@ -97,6 +101,7 @@ impl SessionOptions {
             deadline: Duration::from_secs(30),
             in_flight_bytes_max: 64 << 20,
             transport: Transport::default(),
+            lanes_max: LANES,
             defer_optimizers: false,
             rounds: clock::round::RoundOptions::default(),
         }
@@ -215,7 +220,7 @@ impl Session {
 
         let state = JobState::new(view, nodes);
         let primaries = state.primaries();
-        let lanes = options.transport.lanes(primaries);
+        let lanes = options.transport.lanes(options.lanes_max, primaries);
         let group_bytes = options.transport.message_bytes() * primaries;
         let watched = JobWatch::new(state);
         let (ended, _) = watch::channel(None);
@@ -575,8 +580,8 @@ impl Session {
         let mut left = encoder.shards();
         let mut outcomes = Vec::new();
         let mut sent_bytes = 0;
-        let lanes = inner.puller.servers.lanes();
-        let group_bytes = inner.group_bytes * lanes as usize;
+        let lanes = inner.puller.servers.lanes(bytes as usize);
+        let group_bytes = inner.group_bytes * lanes.count as usize;
         // Each shard's part is entirely in one group, so the outbox can treat each group as a
         // separate push.
         loop {

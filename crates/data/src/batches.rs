@@ -1,9 +1,14 @@
+mod read_ahead;
+
+use std::collections::VecDeque;
+use std::iter::Peekable;
 use std::sync::Arc;
 
-use downpour_features::{Chunk, Encoded, Encoder, Finished, Result, Split};
+use downpour_features::{Encoded, Encoder, Finished, Result, Split};
+use downpour_threads::Pool;
 
-use crate::split_reader::SplitReader;
 use crate::{Dataset, InputWatcher};
+use read_ahead::{Piece, SplitRows, Upcoming, read_ahead};
 
 /// An iterator over the rows of some splits, in their order and in batches of a fixed size.
 ///
@@ -12,7 +17,11 @@ use crate::{Dataset, InputWatcher};
 pub struct Batches {
     dataset: Arc<dyn Dataset>,
     encoder: Arc<Encoder>,
-    splits: Box<dyn Iterator<Item = Split> + Send>,
+    splits: Peekable<Box<dyn Iterator<Item = Split> + Send>>,
+    /// The threads that read several splits at once.
+    pool: Option<&'static Pool>,
+    /// The splits that come before those in `splits`.
+    upcoming: VecDeque<Upcoming>,
     batch_size: usize,
     reading: Option<OpenSplit>,
     building: Encoded,
@@ -23,9 +32,9 @@ pub struct Batches {
 
 /// The split that is being read.
 struct OpenSplit {
-    reader: SplitReader,
-    /// Rows that have been read but not yet encoded.
-    chunk: Option<Chunk>,
+    rows: SplitRows,
+    /// Rows that have been read, but are in no batch yet.
+    piece: Option<Piece>,
 }
 
 impl Batches {
@@ -37,10 +46,13 @@ impl Batches {
         batch_size: usize,
     ) -> Self {
         let building = Encoded::empty(encoder.schema());
+        let splits: Box<dyn Iterator<Item = Split> + Send> = Box::new(splits.into_iter());
         Self {
             dataset,
             encoder: encoder.into(),
-            splits: Box::new(splits.into_iter()),
+            splits: splits.peekable(),
+            pool: None,
+            upcoming: VecDeque::new(),
             batch_size: batch_size.max(1),
             reading: None,
             building,
@@ -48,6 +60,13 @@ impl Batches {
             failure: None,
             failed: false,
         }
+    }
+
+    /// Reads and encodes several splits at once, if `pool` has several threads. The batches stay the
+    /// same. Each thread holds up to 32 MiB of rows that no batch has asked for yet.
+    #[must_use]
+    pub fn in_pool(self, pool: &'static Pool) -> Self {
+        Self { pool: (pool.threads() > 1).then_some(pool), ..self }
     }
 
     pub(crate) fn watched_by(self, watcher: Option<InputWatcher>) -> Self {
@@ -59,14 +78,13 @@ impl Batches {
     fn advance(&mut self) -> Result<Option<Encoded>> {
         while self.building.slots() < self.batch_size {
             if let Some(reading) = &mut self.reading {
-                if let Some(chunk) = reading.chunk.take() {
-                    self.take_rows(chunk)?;
+                if let Some(piece) = reading.piece.take() {
+                    self.take_rows(piece)?;
                 } else {
                     self.read()?;
                 }
-            } else if let Some(split) = self.splits.next() {
-                let reader = SplitReader::open(self.dataset.clone(), &self.encoder, split)?;
-                self.reading = Some(OpenSplit { reader, chunk: None });
+            } else if let Some(rows) = self.next_split().transpose()? {
+                self.reading = Some(OpenSplit { rows, piece: None });
             } else {
                 self.watcher.iter_mut().for_each(InputWatcher::end_period);
                 if self.building.slots() == 0 && self.building.finished.is_empty() {
@@ -78,24 +96,43 @@ impl Batches {
         self.enforce_limits()?;
         // Read ahead so that the end of a split is reported with this batch. There may be no next
         // batch.
-        if self.reading.as_ref().is_some_and(|reading| reading.chunk.is_none()) {
+        if self.reading.as_ref().is_some_and(|reading| reading.piece.is_none()) {
             self.failure = self.read().err();
         }
         let empty = self.building.empty_like();
         Ok(Some(std::mem::replace(&mut self.building, empty)))
     }
 
-    /// Encodes as many rows of `chunk` as the batch needs.
-    fn take_rows(&mut self, chunk: Chunk) -> Result<()> {
+    fn next_split(&mut self) -> Option<Result<SplitRows>> {
+        if let Some(pool) = self.pool.filter(|_| self.upcoming.is_empty()) {
+            self.upcoming = read_ahead(pool, &self.dataset, &self.encoder, &mut self.splits);
+        }
+        let split = match self.upcoming.pop_front() {
+            Some(Upcoming::Opened(rows)) => return Some(rows.map(|rows| *rows)),
+            Some(Upcoming::Unread(split)) => split,
+            None => self.splits.next()?,
+        };
+        Some(SplitRows::open(&self.dataset, &self.encoder, split))
+    }
+
+    /// Takes as many rows of `piece` as the batch needs.
+    fn take_rows(&mut self, piece: Piece) -> Result<()> {
         let Some(reading) = &mut self.reading else { return Ok(()) };
-        let rows = chunk.rows.len();
-        let count = rows.min(self.batch_size - self.building.slots());
+        let room = self.batch_size - self.building.slots();
         let first = self.building.rows();
-        if count == rows {
-            reading.reader.append(&mut self.building, &chunk)?;
-        } else {
-            reading.reader.append(&mut self.building, &chunk.slice(0, count))?;
-            reading.chunk = Some(chunk.slice(count, rows - count));
+        match piece {
+            Piece::Raw(chunk) if chunk.rows.len() <= room => {
+                reading.rows.reader.append(&mut self.building, &chunk)?;
+            }
+            Piece::Raw(chunk) => {
+                reading.rows.reader.append(&mut self.building, &chunk.slice(0, room))?;
+                reading.piece = Some(Piece::Raw(chunk.slice(room, chunk.rows.len() - room)));
+            }
+            Piece::Encoded { rows, start } => {
+                let end = start + room.min(rows.slots() - start);
+                self.building.extend_slots(&rows, start..end);
+                reading.piece = (end < rows.slots()).then_some(Piece::Encoded { rows, start: end });
+            }
         }
         let Some(watcher) = &mut self.watcher else { return Ok(()) };
         watcher.add(&self.building, &Vec::from_iter(first..self.building.rows()))
@@ -108,15 +145,12 @@ impl Batches {
     /// Reads the next chunk, or records that the current split is exhausted.
     fn read(&mut self) -> Result<()> {
         let Some(reading) = &mut self.reading else { return Ok(()) };
-        reading.chunk = reading.reader.read()?;
-        if reading.chunk.is_none() {
-            let split = reading.reader.split.clone();
-            let malformed = std::mem::take(&mut reading.reader.malformed);
-            self.building.finished.push(Finished {
-                split,
-                malformed,
-                rows: reading.reader.records,
-            });
+        reading.piece = reading.rows.read()?;
+        if reading.piece.is_none() {
+            let reader = &mut reading.rows.reader;
+            let split = reader.split.clone();
+            let malformed = std::mem::take(&mut reader.malformed);
+            self.building.finished.push(Finished { split, malformed, rows: reader.records });
             self.reading = None;
             self.enforce_limits()?;
         }

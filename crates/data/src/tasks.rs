@@ -20,6 +20,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use downpour_features::{Encoded, Encoder, Finished, Result, Schema, Split};
+use downpour_threads::DECODING;
 
 use buffer::ShuffleBuffer;
 pub use layout::{TaskLayout, permutation};
@@ -217,7 +218,7 @@ pub fn read_epoch(
     if seed.is_none() {
         let splits = prefetching(dataset.clone(), splits);
         let batches = Batches::new(dataset, Encoder::new(schema), splits, batch_size);
-        return Ok(Box::new(batches));
+        return Ok(Box::new(batches.in_pool(&DECODING)));
     }
     let layout = TaskLayout::new(dataset.as_ref(), &splits, batch_size, row_bytes, seed)?;
     let mut reader = TaskReader::new(dataset, schema, splits, layout, epoch);

@@ -609,8 +609,7 @@ fn data_thread_args(servers: usize) -> Vec<String> {
 
 /// Returns the number of this machine's cores per process, which is at least 1.
 pub fn core_share(processes: usize) -> usize {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (cores / processes.max(1)).max(1)
+    (downpour_threads::cores() / processes.max(1)).max(1)
 }
 
 fn strings(args: &[&str]) -> Vec<String> {

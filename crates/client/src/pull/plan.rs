@@ -20,6 +20,7 @@ use crate::control::state::Route;
 use crate::layout::dense::DenseCache;
 use crate::layout::partition::Partition;
 use crate::push::encode::{TableLayout, check_floats, table};
+use crate::transport::servers::Lanes;
 
 /// A piece of one table or dense variable to read from one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +46,11 @@ impl Work {
         if work.iter().all(|item| item.shard != CLOCK_SHARD) {
             work.push(Work { shard: CLOCK_SHARD, target: Target::Progress, reply_bytes: 0 });
         }
+    }
+
+    /// Returns the size of the values that all of `work` asks for.
+    pub(crate) fn reply_bytes(work: &[Work]) -> usize {
+        work.iter().map(|item| item.reply_bytes).sum()
     }
 
     /// Returns the index of the table and the range of the shard's keys, if the item reads rows.
@@ -216,7 +222,7 @@ impl Plan {
     pub(crate) fn messages(
         work: &mut Vec<Work>,
         message_bytes: usize,
-        lanes: u32,
+        lanes: Lanes,
         route: impl Fn(ShardId) -> Route,
     ) -> Vec<Message> {
         let mut all = std::mem::take(work);
@@ -232,7 +238,7 @@ impl Plan {
                 work.extend_from_slice(items);
                 continue;
             };
-            let lane = shard.0 % lanes;
+            let lane = lanes.of(shard);
             let empty = || Message { server, lane, parts: Vec::new(), reply_bytes: 0 };
             let message = open.entry((server, lane)).or_insert_with(empty);
             items = message.add(epoch, items, message_bytes);
@@ -537,10 +543,10 @@ mod tests {
             ];
             let mut cache = cache(&job, MESSAGE_BYTES);
             let (plan, mut work) = Plan::new(&job, &tables, Some(&cache), false, MESSAGE_BYTES).unwrap();
-            let mut messages = Plan::messages(&mut work, MESSAGE_BYTES, 2, route);
+            let mut messages = Plan::messages(&mut work, MESSAGE_BYTES, Lanes::new(2, 1), route);
             prop_assert!(work.iter().all(|work| work.shard.0.is_multiple_of(3)), "shards without a primary are deferred");
             let anywhere = |_| Route { epoch: PrimaryEpoch(5), primary: Some(server(9, 9)) };
-            messages.extend(Plan::messages(&mut work, MESSAGE_BYTES, 2, anywhere));
+            messages.extend(Plan::messages(&mut work, MESSAGE_BYTES, Lanes::new(2, 1), anywhere));
             prop_assert!(work.is_empty());
             for message in &messages {
                 let request = plan.request(JobId(1), message, &tables, Some(&cache));
@@ -575,7 +581,8 @@ mod tests {
         ];
         let (plan, mut work) = Plan::new(&job, &tables, None, false, MESSAGE_BYTES).unwrap();
         let everywhere = |_| Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
-        let message = Plan::messages(&mut work, MESSAGE_BYTES, 1, everywhere).remove(0);
+        let message =
+            Plan::messages(&mut work, MESSAGE_BYTES, Lanes::new(1, 1), everywhere).remove(0);
         let request = plan.request(JobId(1), &message, &tables, None);
         assert_eq!(validate::pull_request(&request), Ok(()));
         let starts = |rows: &v1::PullRows| {
@@ -606,7 +613,8 @@ mod tests {
             for pull in 1u64..=2 {
                 let (plan, mut work) =
                     Plan::new(&job, &[], Some(&cache), false, message_bytes).unwrap();
-                let messages = Plan::messages(&mut work, message_bytes, 1, everywhere);
+                let messages =
+                    Plan::messages(&mut work, message_bytes, Lanes::new(1, 1), everywhere);
                 for (message, lsn) in messages.iter().zip(10 * pull..) {
                     let request = plan.request(JobId(1), message, &[], Some(&cache));
                     assert_eq!(validate::pull_request(&request), Ok(()));
@@ -635,7 +643,8 @@ mod tests {
         let (plan, mut work) =
             Plan::new(&job, &tables, Some(&cache), false, MESSAGE_BYTES).unwrap();
         let everywhere = |_| Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
-        let message = Plan::messages(&mut work, MESSAGE_BYTES, 2, everywhere).remove(0);
+        let message =
+            Plan::messages(&mut work, MESSAGE_BYTES, Lanes::new(2, 1), everywhere).remove(0);
         let request = plan.request(JobId(1), &message, &tables, Some(&cache));
         let good = respond(&request.parts[0], &cache);
         let mut rejected = |change: &dyn Fn(&mut v1::PulledPart)| {

@@ -28,6 +28,7 @@ use crate::backoff::Backoff;
 use crate::control::state::Route;
 use crate::push::context::PullPosition;
 use crate::push::{PushBatch, PushOutcome, RolledBack};
+use crate::transport::servers::Lanes;
 
 const WINDOW: usize = OUTCOME_WINDOW as usize / 2;
 const BACKOFF: Backoff =
@@ -110,9 +111,9 @@ pub(crate) struct Outbox {
     pushes: BTreeMap<PushId, Pending>,
     /// The open streams, by server and lane.
     streams: BTreeMap<(ServerRef, u32), PushStream>,
-    /// The number of streams per server. A shard stays on one lane while it has parts in flight,
+    /// The streams to each server. A shard stays on one lane while it has parts in flight,
     /// which keeps them in order.
-    lanes: u32,
+    lanes: Lanes,
     /// The shards that may have parts to send, now or after their backoff.
     ready: BTreeSet<ShardId>,
     completed: Vec<(PushId, Result<PushOutcome, Error>)>,
@@ -232,7 +233,7 @@ impl Outbox {
         job: JobId,
         session: SessionId,
         message_bytes: usize,
-        lanes: u32,
+        lanes: Lanes,
         routes: impl Iterator<Item = Route>,
     ) -> Self {
         Outbox {
@@ -254,8 +255,8 @@ impl Outbox {
         }
     }
 
-    /// Sets the number of lanes. Each shard switches once it has no parts in flight.
-    pub(crate) fn use_lanes(&mut self, lanes: u32) {
+    /// Sets the lanes. Each shard switches once it has no parts in flight.
+    pub(crate) fn use_lanes(&mut self, lanes: Lanes) {
         self.lanes = lanes;
     }
 
@@ -329,7 +330,7 @@ impl Outbox {
             }
             queue.backoff_until = None;
             if queue.sent == 0 {
-                queue.lane = shard.0 % self.lanes;
+                queue.lane = self.lanes.of(shard);
             }
             let end = queue.parts.len().min(if queue.probing { 1 } else { WINDOW });
             for index in queue.sent..end {

@@ -23,7 +23,7 @@ use crate::push::context::{PullPosition, PushSequences};
 use crate::push::outbox::{Cause, Coverage, OutPart, OutRequest, Outbox, PushId, Stall, StreamId};
 use crate::push::{PushOutcome, RolledBack};
 use crate::transport::meter::Pushing;
-use crate::transport::servers::Servers;
+use crate::transport::servers::{Lanes, Servers};
 
 /// The number of consecutive failures after which the routing table is suspected to be stale.
 const ATTEMPTS_BEFORE_REFRESH: u32 = 4;
@@ -52,9 +52,9 @@ pub(crate) struct Accepted {
     pub(crate) coverage: Coverage,
     pub(crate) traceparent: Bytes,
     pub(crate) parts: Vec<OutPart>,
-    /// The number of lanes that pulls use, so that a push is served by the thread that read its
-    /// rows.
-    pub(crate) lanes: u32,
+    /// The lanes that a pull of this size uses, so that a push is served by the thread that read
+    /// its rows.
+    pub(crate) lanes: Lanes,
     pub(crate) outcome: oneshot::Sender<Result<PushOutcome, Error>>,
     /// The push's share of the in-flight byte limit, released with its last outcome.
     pub(crate) permit: Arc<OwnedSemaphorePermit>,
@@ -114,7 +114,7 @@ impl Pusher {
         let (events, event_queue) = mpsc::unbounded_channel();
         let state = watched.current();
         let message_bytes = servers.message_bytes();
-        let lanes = servers.lanes();
+        let lanes = servers.lanes(0);
         let pusher = Pusher {
             outbox: Outbox::new(state.view.job, session, message_bytes, lanes, routes(&state)),
             outbox_state: state,

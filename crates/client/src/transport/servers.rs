@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use downpour_core::id::{ServerRef, SessionId};
+use downpour_core::id::{ServerRef, SessionId, ShardId};
 use downpour_proto::access::Role;
 use downpour_proto::frame::{Hello, LANES};
 use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
@@ -27,6 +27,11 @@ use crate::transport::meter::Meter;
 /// connection instead fails once it makes no progress.
 const GRPC_PULL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The most lanes to all servers together. Each has two connections.
+const LANES_MAX: u32 = 64;
+/// The least data for which a lane is added. A message costs as much as a few hundred rows.
+const LANE_BYTES_MIN: usize = 128 << 10;
+
 /// The transport for pulls and pushes. Both carry the same messages to the same port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transport {
@@ -38,13 +43,12 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// Returns the maximum number of ordered streams per server, given the number of servers.
-    /// Multiple lanes let several threads of a single server work for one client. With several
-    /// servers that happens anyway, and each extra message costs as much as a few hundred rows.
-    pub(crate) fn lanes(self, servers: usize) -> u32 {
+    /// Divides `lanes_max` among the servers. gRPC chooses a server's threads by itself.
+    pub(crate) fn lanes(self, lanes_max: u32, servers: usize) -> Lanes {
+        let servers = (servers as u32).max(1);
         match self {
-            Transport::Framed if servers <= 1 => LANES,
-            Transport::Framed | Transport::Grpc => 1,
+            Transport::Framed => Lanes::new(lanes_max.min(LANES_MAX) / servers, servers),
+            Transport::Grpc => Lanes::new(1, servers),
         }
     }
 
@@ -72,13 +76,43 @@ impl FromStr for Transport {
     }
 }
 
+/// A division of each server's shards among ordered streams, its *lanes*. Several lanes let several
+/// threads of a server work for one client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Lanes {
+    /// The number of lanes to each server.
+    pub(crate) count: u32,
+    servers: u32,
+}
+
+impl Lanes {
+    pub(crate) fn new(count: u32, servers: u32) -> Self {
+        Self { count: count.max(1), servers: servers.max(1) }
+    }
+
+    /// Returns the lane of a shard. Shards are placed in round robin, so the remainder alone would
+    /// give all shards of a server the same few lanes.
+    pub(crate) fn of(self, shard: ShardId) -> u32 {
+        shard.0 / self.servers % self.count
+    }
+
+    /// Returns as many of these lanes as are worth their messages, for `bytes` to or from all
+    /// servers. The steps are coarse, so that a push mostly takes the lanes of its pull.
+    fn for_bytes(self, bytes: usize) -> Self {
+        let worth = bytes / self.servers as usize / LANE_BYTES_MIN;
+        let worth: u32 = 1 << worth.clamp(1, self.count.next_power_of_two() as usize).ilog2();
+        Self { count: self.count.min((LANES / self.servers).max(worth)), ..self }
+    }
+}
+
 /// A pool of server connections. Each is created on first use and dropped when its server is
 /// replaced.
 #[derive(Debug)]
 pub(crate) struct Servers {
     session: SessionId,
     transport: Transport,
-    lanes: u32,
+    /// The most lanes that a request may use.
+    lanes: Lanes,
     /// Whether the last pull response reported that the server is busy with other clients.
     crowded: AtomicBool,
     known: Mutex<HashMap<ServerRef, Server>>,
@@ -97,11 +131,11 @@ pub(crate) struct Framed {
     address: String,
     session: SessionId,
     /// Indexed by lane.
-    pulls: [framed::PullConnection; LANES as usize],
+    pulls: Vec<framed::PullConnection>,
 }
 
 impl Servers {
-    pub(crate) fn new(session: SessionId, transport: Transport, lanes: u32) -> Self {
+    pub(crate) fn new(session: SessionId, transport: Transport, lanes: Lanes) -> Self {
         Servers {
             session,
             transport,
@@ -120,10 +154,12 @@ impl Servers {
         }
     }
 
-    /// Returns the number of lanes to use now: one if the server is busy, otherwise
-    /// [`Transport::lanes`].
-    pub(crate) fn lanes(&self) -> u32 {
-        if self.crowded.load(Ordering::Relaxed) { 1 } else { self.lanes }
+    /// Returns the lanes for a pull or a push of `bytes`. A busy server gets only one.
+    pub(crate) fn lanes(&self, bytes: usize) -> Lanes {
+        if self.crowded.load(Ordering::Relaxed) {
+            return Lanes { count: 1, ..self.lanes };
+        }
+        self.lanes.for_bytes(bytes)
     }
 
     /// Records whether a server reported that other clients keep its threads busy.
@@ -147,8 +183,8 @@ impl Servers {
             Transport::Framed => {
                 let address = address.to_owned();
                 let session = self.session;
-                let pulls =
-                    std::array::from_fn(|_| framed::PullConnection::new(self.meter.clone()));
+                let connection = |_| framed::PullConnection::new(self.meter.clone());
+                let pulls = (0..self.lanes.count).map(connection).collect();
                 Server::Framed(Arc::new(Framed { address, session, pulls }))
             }
             Transport::Grpc => Server::Grpc(
@@ -219,5 +255,27 @@ impl Server {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lanes_grow_with_the_request_up_to_the_limit() {
+        let counts = |lanes_max, servers| {
+            let lanes = Transport::Framed.lanes(lanes_max, servers);
+            [0, 600 << 10, 5 << 20, usize::MAX].map(|bytes| lanes.for_bytes(bytes).count)
+        };
+        assert_eq!([counts(LANES, 1), counts(LANES, 2), counts(0, 1)], [[2; 4], [1; 4], [1; 4]]);
+        assert_eq!([counts(16, 1), counts(12, 1)], [[2, 4, 16, 16], [2, 4, 12, 12]]);
+        assert_eq!(counts(16, 4), [1, 1, 4, 4]);
+    }
+
+    #[test]
+    fn shards_of_one_server_use_all_of_its_lanes() {
+        let lanes = Lanes::new(4, 4);
+        assert_eq!([1, 5, 9, 13, 17].map(|shard| lanes.of(ShardId(shard))), [0, 1, 2, 3, 0]);
     }
 }

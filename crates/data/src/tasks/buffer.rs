@@ -1,9 +1,11 @@
 //! Decodes and shuffles a buffer on a thread of its own, while the previous one is trained.
+//! With enough cores, a pool helps it to decode.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
 use downpour_features::{Encoded, Encoder, Error, Result};
+use downpour_threads::DECODING;
 
 use super::{TaskReader, permutation};
 use crate::{Batches, prefetching};
@@ -35,8 +37,9 @@ impl ShuffleBuffer {
             .take_while(move |_| interest.strong_count() > 0);
         let encoder = Encoder::new(reader.schema.clone());
         let block_rows = reader.layout.block_rows();
-        let blocks =
-            Batches::new(dataset, encoder, splits, block_rows).watched_by(reader.watcher.clone());
+        let blocks = Batches::new(dataset, encoder, splits, block_rows)
+            .in_pool(&DECODING)
+            .watched_by(reader.watcher.clone());
         // The epoch's own seed deals the splits.
         let seed = reader.layout.seed_of(reader.epoch).map(|seed| seed ^ (u64::from(number) + 1));
         let (sender, receiver) = sync_channel(0);

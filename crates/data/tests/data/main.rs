@@ -16,6 +16,7 @@ mod samples;
 mod streams;
 mod tasks;
 mod text;
+mod threads;
 mod unlabeled;
 mod values;
 mod vectors;

@@ -1,5 +1,5 @@
 //! Deduplicates the keys of a batch and builds its pooling indices. Does no I/O and runs on the
-//! reader thread.
+//! reader thread, with helpers if there are enough cores.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -7,10 +7,14 @@ use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
 use downpour_data::RowOrder;
-use downpour_features::Encoded;
+use downpour_features::{Encoded, Keys};
+use downpour_threads::DECODING;
 
 use super::{JaggedIndices, UniqueKeys, unique};
 use crate::spec::{Layout, TableHandle};
+
+/// The memory that a key takes while it is hashed and sorted.
+pub(crate) const KEY_WORK_BYTES: usize = 32;
 
 /// The place of a batch in the job's tasks, and what a fault has left of an earlier push of it.
 #[derive(Clone, Debug, Default)]
@@ -56,23 +60,14 @@ impl PreparedBatch {
     }
 
     pub(crate) fn new(layout: &Arc<Layout>, encoded: Encoded, started: SystemTime) -> Self {
-        let mut positions: Vec<Vec<u32>> = vec![Vec::new(); layout.features.len()];
-        let mut keys = Vec::new();
-        for table in 0..layout.tables.len() {
-            let of_table =
-                || (0..layout.features.len()).filter(|&f| layout.features[f].table == table);
-            let lists: Vec<&[u64]> =
-                of_table().map(|feature| encoded.features[feature].keys.as_slice()).collect();
-            let (unique, of_lists) = unique(layout.tables[table].arrangement(), &lists);
-            keys.push(unique);
-            of_table().zip(of_lists).for_each(|(feature, list)| positions[feature] = list);
-        }
-        let bags = layout.features.iter().zip(&encoded.features).zip(positions);
-        let bags = bags
-            .map(|((feature, keys), positions)| {
-                JaggedIndices::new(feature.pooling, positions, &keys.offsets, &keys.weights)
-            })
-            .collect();
+        let count: usize = encoded.features.iter().map(|feature| feature.keys.len()).sum();
+        let tables = DECODING.map(count * KEY_WORK_BYTES, 0..layout.tables.len(), |table| {
+            prepare_table(layout, &encoded, table)
+        });
+        let (keys, bags): (Vec<_>, Vec<_>) = tables.into_iter().unzip();
+        let mut bags = Vec::from_iter(bags.into_iter().flatten());
+        bags.sort_unstable_by_key(|(feature, _)| *feature);
+        let bags = bags.into_iter().map(|(_, bags)| bags).collect();
         let layout = layout.clone();
         let read = started..SystemTime::now();
         Self {
@@ -88,4 +83,21 @@ impl PreparedBatch {
             read,
         }
     }
+}
+
+/// Returns the unique keys of a table, and the number and pooling indices of each of its features.
+fn prepare_table(
+    layout: &Layout,
+    encoded: &Encoded,
+    table: usize,
+) -> (UniqueKeys, Vec<(usize, JaggedIndices)>) {
+    let features =
+        || (0..layout.features.len()).filter(|&feature| layout.features[feature].table == table);
+    let lists = Vec::from_iter(features().map(|feature| encoded.features[feature].keys.as_slice()));
+    let (keys, positions) = unique(layout.tables[table].arrangement(), &lists);
+    let bags = features().zip(positions).map(|(feature, positions)| {
+        let Keys { offsets, weights, .. } = &encoded.features[feature];
+        (feature, JaggedIndices::new(layout.features[feature].pooling, positions, offsets, weights))
+    });
+    (keys, bags.collect())
 }

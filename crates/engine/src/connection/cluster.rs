@@ -60,6 +60,7 @@ impl Cluster {
         if tokio::runtime::Handle::try_current().is_ok() {
             return Err(Error::InsideRuntime);
         }
+        downpour_threads::check_cores().map_err(Error::usage)?;
         // tidy: not a location: these are the addresses of coordinators.
         let plain: Vec<&str> = coordinators
             .split(',')
@@ -67,7 +68,7 @@ impl Cluster {
             .collect();
         let coordinators = Coordinators::parse(&plain.join(","))?;
         let runtime = Builder::new_multi_thread()
-            .worker_threads(RUNTIME_THREADS)
+            .worker_threads(downpour_threads::network_threads())
             .thread_name("downpour-network")
             .enable_all()
             .build()
@@ -217,9 +218,6 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between checks for enough live servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// One thread is enough for a worker's traffic, and workers often share a machine with the servers.
-const RUNTIME_THREADS: usize = 1;
 
 impl Drop for Inner {
     fn drop(&mut self) {

@@ -65,8 +65,13 @@ impl JobBuilder {
 
     pub(crate) fn new(cluster: Cluster, name: &str) -> Self {
         let worker = SessionOptions::worker(format!("{}:{}", host_name(), std::process::id()));
-        let session =
-            SessionOptions { defer_optimizers: true, deadline: Self::DEADLINE_DEFAULT, ..worker };
+        let session = SessionOptions {
+            defer_optimizers: true,
+            deadline: Self::DEADLINE_DEFAULT,
+            // A server spends about as much CPU time on a step as the worker does.
+            lanes_max: worker.lanes_max.max(downpour_threads::worker_cores() as u32),
+            ..worker
+        };
         Self {
             cluster,
             name: name.into(),

@@ -51,7 +51,9 @@ use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinError;
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::covered::Covered;
 use super::progress::{Batch, Progress};
@@ -59,13 +61,13 @@ use super::reader::ReaderEvent;
 use super::replay::{Basis, KeysInFlight, Receipt};
 use super::rounds::Member;
 use super::traces;
-use crate::Result;
 use crate::asynchrony::Asynchrony;
 use crate::batch::{PreparedBatch, UniqueKeys, pull};
 use crate::connection::{InFlight, InFlightGuard, with_session_error};
 use crate::spec::TableHandle;
 use crate::tasks::{KnownProgress, StepEnd};
 use crate::variables::LrScales;
+use crate::{Error, Result};
 pub(super) use scheduler::clock_after;
 use scheduler::{Conditions, Scheduler};
 
@@ -660,12 +662,22 @@ async fn load(
         span.past_child("wait", prepared.read.end..SystemTime::now());
     }
     let batch = Batch { samples, end: StepEnd::Skipped };
-    let tables = prepared.tables();
     let traceparent = span.traceparent();
-    let state = basis.as_mut().map(|basis| &mut basis.state);
-    let is_replayed = state.as_ref().is_some_and(|state| !state.variables.is_empty());
-    let options = PullOptions { state, ..options };
-    let (rows, pulled) = span.check(pull(&session, &tables, dense.as_mut(), options).await)?;
+    let is_replayed = basis.as_ref().is_some_and(|basis| !basis.state.variables.is_empty());
+    // In a task of its own, the pull can copy its rows on another thread than the pipeline's.
+    // `started` is taken outside, because a replay needs it to grow from step to step.
+    let pulling = AbortOnDropHandle::new(tokio::spawn(async move {
+        let state = basis.as_mut().map(|basis| &mut basis.state);
+        let options = PullOptions { state, ..options };
+        let pulled = pull(&session, &prepared.tables(), dense.as_mut(), options).await;
+        (pulled, prepared, dense, basis)
+    }));
+    let (pulled, prepared, dense, basis) = match pulling.await.map_err(JoinError::try_into_panic) {
+        Ok(ended) => ended,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        Err(Err(_)) => return Err(Error::Stopped),
+    };
+    let (rows, pulled) = span.check(pulled)?;
     let job_progress = pulled.progress;
     let is_in_round = round.is_some();
     let pulled = Arc::new(pulled);

@@ -25,9 +25,10 @@ use downpour_core::model::optimizer::{PushRate, StepScalars, Update};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::routing::shards_of;
 use downpour_core::simd::prefetch::Prefetcher;
+use downpour_threads::COPYING;
 
 use super::pipeline::{LoadedBatch, Push};
-use crate::batch::{PreparedBatch, UniqueKeys};
+use crate::batch::{KEY_WORK_BYTES, PreparedBatch, UniqueKeys};
 
 /// The most batches without a push whose gradients are expected in a later one.
 const ACCUMULATED_MAX: u64 = 32;
@@ -106,22 +107,31 @@ impl KeysInFlight {
     }
 
     fn basis(&self, job: Arc<JobState>, batch: &PreparedBatch, dense: &[VariableId]) -> Basis {
-        let compare = |BatchKeys { tables, .. }: &BatchKeys| {
-            let common = tables.iter().enumerate().map(|(at, keys)| batch.common_keys(at, keys));
-            EarlierBatch { keys: tables.clone(), common: common.collect() }
-        };
-        let earlier = Vec::from_iter(self.batches.values().map(compare));
         let view = &job.view;
+        let bytes = batch.keys.iter().map(Vec::len).sum::<usize>() * KEY_WORK_BYTES;
+        let tables = batch.layout.tables.iter().enumerate();
+        let tables = COPYING.map(bytes * self.batches.len(), tables, |(at, table)| {
+            let earlier = self.batches.values().map(|earlier| &earlier.tables[at]);
+            let common = Vec::from_iter(earlier.map(|keys| batch.common_keys(at, keys)));
+            let rows = trained(view, table.id()).map(|variable| {
+                let mut wanted = vec![false; batch.keys[at].len()];
+                for (position, _) in common.iter().flatten() {
+                    wanted[*position as usize] = true;
+                }
+                let dim = table.dim() as usize;
+                (table.id(), VariableState::of_rows(&variable.spec.optimizer, dim, &wanted))
+            });
+            (common, rows)
+        });
+        let earlier = self.batches.values().map(|earlier| earlier.tables.clone());
+        let mut earlier =
+            Vec::from_iter(earlier.map(|keys| EarlierBatch { keys, common: Vec::new() }));
         let mut state = OptimizerState::default();
-        for (at, table) in batch.layout.tables.iter().enumerate() {
-            let Some(variable) = trained(view, table.id()) else { continue };
-            let mut wanted = vec![false; batch.keys[at].len()];
-            for (position, _) in earlier.iter().flat_map(|earlier| &earlier.common[at]) {
-                wanted[*position as usize] = true;
+        for (common, rows) in tables {
+            for (earlier, common) in earlier.iter_mut().zip(common) {
+                earlier.common.push(common);
             }
-            let rows =
-                VariableState::of_rows(&variable.spec.optimizer, table.dim() as usize, &wanted);
-            state.variables.insert(table.id(), rows);
+            state.variables.extend(rows);
         }
         for variable in dense.iter().filter_map(|&id| trained(view, id)) {
             let Shape::Dense(shape) = &variable.spec.shape else { continue };
@@ -239,18 +249,23 @@ impl PushReplayer {
         for state in state.variables.values_mut() {
             state.pieces.sort_unstable_by_key(|piece| piece.entries.start);
         }
-        for (at, (table, values)) in batch.layout.tables.iter().zip(rows).enumerate() {
-            let Some(state) = &mut state.variables.remove(&table.id()) else { continue };
+        let bytes = rows.iter().map(|values| size_of_val(&values[..])).sum::<usize>();
+        let tables = batch.layout.tables.iter().zip(rows).enumerate();
+        let tables = tables.filter_map(|(at, (table, values))| {
+            Some((at, table.id(), values, state.variables.remove(&table.id())?))
+        });
+        let applied = COPYING.map(bytes * missed.len(), tables, |(at, id, values, mut state)| {
             // A push usually has exactly the keys of its batch.
             let common =
                 |keys: &[u64]| match earlier.iter().find(|earlier| earlier.keys[at] == keys) {
                     Some(earlier) => earlier.common[at].clone(),
                     None => batch.common_keys(at, keys),
                 };
-            for push in &missed {
-                push.apply_to_rows(view.variable(table.id())?, common, values, state)?;
-            }
-        }
+            missed.iter().try_for_each(|push| {
+                push.apply_to_rows(view.variable(id)?, common, values, &mut state)
+            })
+        });
+        applied.into_iter().collect::<Option<()>>()?;
         // Only dense variables are left, and either all or none come with their slots.
         let Some(&first) = state.variables.keys().next() else { return Some(BTreeMap::new()) };
         if state.wants_slots(first) {

@@ -96,7 +96,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..SHARDS, 1..=SERVERS).prop_map(|(shard, node)| Step::Move(shard, node)),
         1 => (0..SHARDS).prop_map(Step::Save),
         1 => (0..SHARDS, 1..=SERVERS).prop_map(|(shard, node)| Step::RollBack(shard, node)),
-        2 => (1..=2u32).prop_map(Step::Lanes),
+        2 => (1..=4u32).prop_map(Step::Lanes),
         2 => Just(Step::Late),
         2 => Just(Step::Learn),
         4 => (0u64..150).prop_map(Step::Wait),
@@ -111,7 +111,13 @@ impl World {
         };
         let routes: Vec<Route> = (0..SHARDS).map(route).collect();
         World {
-            outbox: Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 2, routes.iter().copied()),
+            outbox: Outbox::new(
+                JobId(1),
+                SESSION,
+                MESSAGE_BYTES,
+                Lanes::new(2, 1),
+                routes.iter().copied(),
+            ),
             now: Duration::ZERO,
             shards: vec![Shard::default(); SHARDS as usize],
             saved: vec![Shard::default(); SHARDS as usize],
@@ -167,7 +173,7 @@ impl World {
                 state.rollback_epoch = self.routes[shard as usize].epoch.0;
                 self.shards[shard as usize] = state;
             }
-            Step::Lanes(lanes) => self.outbox.use_lanes(lanes),
+            Step::Lanes(lanes) => self.outbox.use_lanes(Lanes::new(lanes, 1)),
             Step::Late => {
                 if let Some((server, request)) = self.late.pop_front() {
                     self.take(server, &request, Behavior::Accepts);
@@ -397,7 +403,7 @@ proptest! {
 
 fn one_shard() -> Outbox {
     let route = Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
-    Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 1, [route].into_iter())
+    Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, Lanes::new(1, 1), [route].into_iter())
 }
 
 fn sequences(sends: &[OutRequest]) -> Vec<u64> {
@@ -426,7 +432,8 @@ const LATER: Duration = Duration::from_secs(1);
 #[test]
 fn parts_for_one_server_are_batched_up_to_message_size() {
     let route = Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
-    let mut outbox = Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 1, [route; 3].into_iter());
+    let mut outbox =
+        Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, Lanes::new(1, 1), [route; 3].into_iter());
     let shards = || (0..3).map(ShardId);
     outbox.push(7, 3, shards().map(|shard| part(shard, 1, 100)).collect());
     let sends = outbox.sends(START);
@@ -448,13 +455,14 @@ fn parts_for_one_server_are_batched_up_to_message_size() {
 #[test]
 fn shard_changes_lane_only_with_nothing_in_flight() {
     let route = Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
-    let mut outbox = Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 2, [route; 2].into_iter());
+    let mut outbox =
+        Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, Lanes::new(2, 1), [route; 2].into_iter());
     let push = |outbox: &mut Outbox, mark| {
         outbox.push(1, 1, vec![part(ShardId(1), mark, 100)]);
         outbox.sends(START).remove(0)
     };
     let first = push(&mut outbox, 1);
-    outbox.use_lanes(1);
+    outbox.use_lanes(Lanes::new(1, 1));
     let second = push(&mut outbox, 2);
     for send in [first, second] {
         assert_eq!(send.lane, 1);
@@ -616,7 +624,8 @@ fn rollback_reports_lost_pushes_and_renumbers_the_rest() {
 #[test]
 fn part_carries_its_read_position_also_when_resent() {
     let route = Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
-    let mut outbox = Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, 1, [route; 2].into_iter());
+    let mut outbox =
+        Outbox::new(JobId(1), SESSION, MESSAGE_BYTES, Lanes::new(1, 1), [route; 2].into_iter());
     let read = PullPosition {
         lsns: [(ShardId(1), Lsn(9))].into(),
         clocks: [(ShardId(1), 4)].into(),
