@@ -62,8 +62,8 @@ impl Batches {
         }
     }
 
-    /// Reads and encodes several splits at once, if `pool` has several threads. The batches stay the
-    /// same. Each thread holds up to 32 MiB of rows that no batch has asked for yet.
+    /// Reads and encodes several splits at once, if `pool` has several threads. The batches stay
+    /// the same. Each thread holds up to 32 MiB of rows that no batch has asked for yet.
     #[must_use]
     pub fn in_pool(self, pool: &'static Pool) -> Self {
         Self { pool: (pool.threads() > 1).then_some(pool), ..self }
