@@ -1,12 +1,13 @@
 //! Copies between the engine and memory that Python lends it, such as a GPU's pinned memory.
 //!
 //! The package makes these calls on threads of its own, so they release the GIL and do the work on
-//! the calling thread.
+//! the calling thread, with helpers if there are enough cores.
 
 use std::sync::Arc;
 
 use downpour_engine::batch::{TableGradient, to_unsigned};
 use downpour_engine::{self as engine, PulledValues, Result, VariableId};
+use downpour_threads::COPYING;
 use numpy::PyReadwriteArray1;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -66,9 +67,12 @@ impl Deferred {
             let keys = to_unsigned(keys.to_vec());
             Ok(TableGradient { table, keys, gradient: gradient.to_vec() })
         };
-        let tables = tables.iter().map(table).collect::<Result<Vec<_>>>()?;
-        let dense = dense.iter().map(|&(at, gradient)| (self.dense[at], gradient.to_vec()));
-        push.push(loss, tables, dense.collect())
+        let bytes = tables.iter().map(|&(.., gradient)| size_of_val(gradient)).sum();
+        let tables = COPYING.map(bytes, tables, table).into_iter().collect::<Result<Vec<_>>>()?;
+        let bytes = dense.iter().map(|&(_, gradient)| size_of_val(gradient)).sum();
+        let dense =
+            COPYING.map(bytes, dense, |&(at, gradient)| (self.dense[at], gradient.to_vec()));
+        push.push(loss, tables, dense)
     }
 }
 

@@ -66,6 +66,15 @@ impl GradientStats {
         not_finite
     }
 
+    /// Accumulates the values that `other` has seen, and returns how many were not finite.
+    pub(super) fn merge(&mut self, other: &Self) -> u64 {
+        self.squares += other.squares;
+        self.zeros += other.zeros;
+        self.not_finite += other.not_finite;
+        self.count += other.count;
+        other.not_finite
+    }
+
     /// Returns the sum of squares of all values added so far.
     #[must_use]
     pub fn squares(&self) -> f64 {

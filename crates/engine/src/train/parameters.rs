@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use downpour_core::id::VariableId;
+use downpour_threads::COPYING;
 
 use super::{DenseWeights, Step};
 use crate::batch::{PADDING_KEY, Rows};
@@ -107,9 +108,7 @@ impl PulledValues {
             copies.push((own, part));
             rest = later;
         }
-        for (own, part) in copies {
-            own.copy_from_slice(part);
-        }
+        COPYING.map(floats * size_of::<f32>(), copies, |(own, part)| own.copy_from_slice(part));
         Ok(())
     }
 }

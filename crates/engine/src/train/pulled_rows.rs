@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::VariableId;
 use downpour_core::model::optimizer::summary;
+use downpour_threads::COPYING;
 use foldhash::HashMap;
 
 use super::pipeline::Push;
-use crate::batch::PreparedBatch;
+use crate::batch::{KEY_WORK_BYTES, PreparedBatch};
 
 /// The most pulls of a table that are kept for one push, which bounds a loop that never pushes.
 const PULLS_MAX: usize = 32;
@@ -23,6 +24,18 @@ struct Pull {
 struct Table {
     pulls: Vec<Pull>,
     uses: HashMap<u64, u32>,
+}
+
+impl Table {
+    fn count<'a>(&mut self, keys: impl IntoIterator<Item = &'a u64>) {
+        if self.pulls.len() < PULLS_MAX {
+            self.uses.reserve(self.pulls[0].keys.len().saturating_sub(self.uses.len()));
+            for &key in keys {
+                let uses = self.uses.entry(key).or_default();
+                *uses = uses.saturating_add(1);
+            }
+        }
+    }
 }
 
 /// The rows that the model has read since the last push.
@@ -51,22 +64,21 @@ impl PulledRows {
     pub(super) fn count_batch(&mut self, PreparedBatch { layout, encoded, .. }: &PreparedBatch) {
         if self.tables.values().any(|table| table.pulls.len() < PULLS_MAX) {
             self.samples += encoded.rows() as u64;
-            for (feature, keys) in layout.features.iter().zip(&encoded.features) {
-                self.count(layout.tables[feature.table].id(), &keys.keys);
-            }
+            let count: usize = encoded.features.iter().map(|feature| feature.keys.len()).sum();
+            COPYING.map(count * KEY_WORK_BYTES, &mut self.tables, |(id, table)| {
+                for (feature, keys) in layout.features.iter().zip(&encoded.features) {
+                    if layout.tables[feature.table].id() == *id {
+                        table.count(&keys.keys);
+                    }
+                }
+            });
         }
     }
 
     /// Counts the uses of rows, if their table has been [added](PulledRows::add).
     pub(super) fn count<'a>(&mut self, table: VariableId, keys: impl IntoIterator<Item = &'a u64>) {
-        if let Some(table) =
-            self.tables.get_mut(&table).filter(|table| table.pulls.len() < PULLS_MAX)
-        {
-            table.uses.reserve(table.pulls[0].keys.len().saturating_sub(table.uses.len()));
-            for &key in keys {
-                let uses = table.uses.entry(key).or_default();
-                *uses = uses.saturating_add(1);
-            }
+        if let Some(table) = self.tables.get_mut(&table) {
+            table.count(keys);
         }
     }
 
@@ -79,18 +91,20 @@ impl PulledRows {
         let mut tables = self.tables;
         let samples = self.samples.max(samples).max(1);
         let rows = push.rows.iter().filter(|(_, keys, _)| !keys.is_empty());
-        let summaries = rows.filter_map(|(id, keys, gradients)| {
-            let Table { pulls, uses } = tables.remove(id)?;
-            let values = arrange(pulls, keys);
-            let dim = values.len() / keys.len();
-            let rows = keys.iter().zip(values.chunks(dim).zip(gradients.chunks(dim)));
-            let summaries = rows.map(|(key, (row, gradient))| {
-                let uses = uses.get(key).copied().unwrap_or_default();
-                summary(row, gradient, uses as f32 / samples as f32)
+        let bytes = rows.clone().map(|(.., gradients)| size_of_val(&gradients[..])).sum();
+        let rows = rows.filter_map(|pushed| Some((pushed, tables.remove(&pushed.0)?)));
+        let summaries =
+            COPYING.map(bytes, rows, |((id, keys, gradients), Table { pulls, uses })| {
+                let values = arrange(pulls, keys);
+                let dim = values.len() / keys.len();
+                let rows = keys.iter().zip(values.chunks(dim).zip(gradients.chunks(dim)));
+                let summaries = rows.map(|(key, (row, gradient))| {
+                    let uses = uses.get(key).copied().unwrap_or_default();
+                    summary(row, gradient, uses as f32 / samples as f32)
+                });
+                (*id, Vec::from_iter(summaries))
             });
-            Some((*id, summaries.collect()))
-        });
-        summaries.collect()
+        summaries.into_iter().collect()
     }
 }
 

@@ -16,6 +16,7 @@ use downpour_core::protocol::progress::JobProgress;
 use downpour_data::RowOrder;
 use downpour_features::{Encoded, Objective, Pooling};
 use downpour_node::trace::Span;
+use downpour_threads::COPYING;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
@@ -259,8 +260,16 @@ impl Context {
         push.progress = progress;
         let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
         let mut not_finite = None;
-        for TableGradient { table, keys, gradient } in table_gradients {
-            if item_set::owner(table.name()).is_none() && tables.add(&gradient) > 0 {
+        let bytes = table_gradients.iter().map(|table| size_of_val(&table.gradient[..])).sum();
+        let checked = COPYING.map(bytes, &table_gradients, |table| {
+            let mut stats = GradientStats::default();
+            stats.add(&table.gradient);
+            stats
+        });
+        for (TableGradient { table, keys, gradient }, stats) in
+            table_gradients.into_iter().zip(checked)
+        {
+            if item_set::owner(table.name()).is_none() && tables.merge(&stats) > 0 {
                 not_finite.get_or_insert_with(|| table.name().to_owned());
             }
             push.rows.push((table.id(), keys, gradient.into()));
