@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, channel};
 use downpour_engine::options::{TrainOptions, ValidationOptions};
 use downpour_engine::{
     CheckOptions, Computation, Error, Evaluation, Features, Feed, Paths, Received, Result, Sharing,
-    Step, Steps, Validation,
+    Step, Steps, StreamScores, Validation,
 };
 use parking_lot::Mutex;
 use pyo3::prelude::*;
@@ -189,6 +189,7 @@ impl Running {
 struct Owned {
     shared: Arc<Shared>,
     running: Mutex<Running>,
+    scores: StreamScores,
 }
 
 impl Drop for Owned {
@@ -201,6 +202,14 @@ impl Drop for Owned {
 pub(crate) struct Loop(Local<Owned>);
 
 impl Loop {
+    fn of(shared: Arc<Shared>, running: Running) -> Self {
+        let scores = match &running {
+            Running::Training(steps) => steps.stream_scores(),
+            _ => StreamScores::default(),
+        };
+        Self(Local::new(Owned { shared, running: running.into(), scores }))
+    }
+
     fn with<T: Send + 'static>(
         &self,
         py: Python<'_>,
@@ -227,8 +236,8 @@ impl Loop {
         let schema = schema.0.clone();
         wait(py, move || {
             let started = Running::start(&shared, paths, &schema, options, look_ahead);
-            let running = shared.explain(started)?.into();
-            Ok(Self(Local::new(Owned { shared, running })))
+            let running = shared.explain(started)?;
+            Ok(Self::of(shared, running))
         })
     }
 
@@ -245,7 +254,7 @@ impl Loop {
             // The previous loop holds the state while it closes.
             drop(shared.state.lock());
             let skips = shared.explain(shared.passes.lock().skip(&shared.job, &paths, seed))?;
-            Ok(skips.then(|| Self(Local::new(Owned { shared, running: Running::Skipped.into() }))))
+            Ok(skips.then(|| Self::of(shared, Running::Skipped)))
         })
     }
 
@@ -264,8 +273,7 @@ impl Loop {
             // The feed reads ahead, but each batch reaches the program only with its own step.
             state.begin_loader(&steps, Some(0));
             drop(state);
-            let running = Running::Fed(Box::new(steps), Some(feed)).into();
-            Ok(Self(Local::new(Owned { shared, running })))
+            Ok(Self::of(shared, Running::Fed(Box::new(steps), Some(feed))))
         })
     }
 
@@ -348,7 +356,8 @@ impl Loop {
         })
     }
 
-    /// Adds a batch of a stream to the job's progressive validation.
+    /// Adds a batch of a stream to the job's progressive validation. This takes no lock of the
+    /// loop, because [`Loop::receive`] may be waiting for the push that follows it.
     fn score_stream(
         &self,
         py: Python<'_>,
@@ -357,12 +366,9 @@ impl Loop {
         weights: FloatsIn<'_>,
     ) -> PyResult<()> {
         let [logits, labels, weights] = [&logits, &labels, &weights].map(to_vec);
-        self.with(py, move |running, _| {
-            if let Running::Training(steps) = running {
-                steps.score(&logits, &labels, &weights);
-            }
-            Ok(())
-        })
+        let owned = self.0.get(py)?;
+        py.detach(|| owned.scores.add(&logits, &labels, &weights));
+        Ok(())
     }
 
     fn close(&self, py: Python<'_>) -> PyResult<()> {

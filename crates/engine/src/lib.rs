@@ -112,7 +112,7 @@ pub use train::{
     BatchRows, BestScore, Computation, DeferredPush, DenseValues, DenseWeights, EvaluateBuilder,
     Evaluation, Event, Feed, Found, GradientStats, Group, Lookup, LoopReport, ManualLoop, Monitor,
     OnNonFinite, Parameters, Passes, Plateau, Position, PulledValues, Received, Sharing, Staleness,
-    Step, StepState, Steps, Timing, TrainBuilder, Validation, ValidationSummary,
+    Step, StepState, Steps, StreamScores, Timing, TrainBuilder, Validation, ValidationSummary,
 };
 pub use variables::{Optimizers, Variables, variable_name, why_untrainable};
 

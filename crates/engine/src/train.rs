@@ -71,6 +71,7 @@ pub use passes::Passes;
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
 pub use progress::Position;
 use progress::Progress;
+pub use progressive::StreamScores;
 use reader::{Assignment, KnownInputs, ReaderEvent};
 pub use report::LoopReport;
 use report::Reporter;
