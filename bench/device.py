@@ -224,8 +224,12 @@ def time_fit(args):
     with downpour.connect() as cluster, cluster.job("device", shards=64, compression="off") as job:
         optimizer = job.optimizer(model, downpour.optim.Adagrad(0.02), downpour.optim.Adam(1e-3))
         optimizer.register_step_post_hook(meter.end_step)
-        with suppress(Finished):
+        try:
             job.fit(model, args.data, batch_size=BATCH_SIZE, progress=False, **options)
+        except (Finished, downpour.UsageError):
+            # On its way out, the loop reads the weights, and objects to the stub's made-up values.
+            if meter.figures is None:
+                raise
     meter.print_threads()
     figures = meter.figures
     if is_stub:
