@@ -1,7 +1,7 @@
 """Keeps a module's dense weights and buffers equal to named arrays. This module knows no job."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -407,9 +407,21 @@ class Mirror:
         self._store_resets()
         self._has_run_outside_step = not is_step
 
-    def store_assigned_buffers(self) -> dict[Variable, Floats]:
+    def snapshots_on_devices(self) -> dict[Variable, Tensor]:
+        """Returns the snapshots of the statistics that only their device can tell from them."""
+        if self._has_run_outside_step or self._has_unpushed_statistics or self._held_statistics:
+            return {}
+        return {
+            buffer: snapshot
+            for buffer in self.buffers
+            if not (buffer.tensor.is_cpu or buffer.is_touched())
+            and (snapshot := buffer.snapshot) is not None
+        }
+
+    def store_assigned_buffers(self, skipped: Container[Variable] = ()) -> dict[Variable, Floats]:
         """Stores the statistics that have changed and the buffers that were reset. Returns both."""
-        return self._store_assigned(self.buffers) | self._store_resets()
+        compared = [buffer for buffer in self.buffers if buffer not in skipped]
+        return self._store_assigned(compared) | self._store_resets()
 
     def _store_resets(self) -> dict[Variable, Floats]:
         """A reset that every worker makes must count once, so it replaces the job's values."""

@@ -26,7 +26,7 @@ from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Mirror
 from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
-from downpour._training._variables import Variable
+from downpour._training._variables import Variable, keeping_assignments
 from downpour._training._writes import Layers
 from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
@@ -674,12 +674,17 @@ class Step:
         self._mirror.check_before_write()
         self._warn_of_changed_tables()
         has_gradients = self.has_gradients
+        # The step's download tells whether the program has set those statistics.
+        unread = self._mirror.snapshots_on_devices() if is_of_step and not self.is_open else {}
+        assigned = {}
         # No step will push what has changed since a forward pass that left no gradients.
-        assigned = {} if self.is_open and has_gradients else self._mirror.store_assigned_buffers()
+        if not (self.is_open and has_gradients):
+            assigned = self._mirror.store_assigned_buffers(skipped=unread)
         assigned |= self._mirror.store_deferred_assignments()
         if assigned:
             values = list(map(assigned.get, self._mirror.variables, values))
-        self._mirror.write(values, upload, keep_buffers)
+        with keeping_assignments(unread):
+            self._mirror.write(values, upload, keep_buffers)
         self._is_inexact = is_of_step and self._session.native.steps_differ_from_model()
         if self._is_inexact:
             names = (variable.name for variable in self._mirror.variables)

@@ -1,7 +1,9 @@
 """The dense tensors of a model, each with the form in which the job stores it."""
 
 import re
-from collections.abc import Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Literal
 
 import numpy as np
@@ -97,6 +99,14 @@ class Variable:
         """Returns whether a buffer was replaced or written, other than through `data`."""
         return self._versioned is not self.tensor or self.is_written()
 
+    @property
+    def snapshot(self) -> Tensor | None:
+        """The values of a statistic at `mark_as_shared`, unless it has been converted since."""
+        tensor = self.tensor
+        kept = self._snapshot
+        is_like = kept is not None and (kept.shape, kept.device) == (tensor.shape, tensor.device)
+        return kept if is_like else None
+
     def is_assigned(self) -> Tensor:
         """Returns whether a buffer has been set since `mark_as_shared`, without waiting for it."""
         if self._versioned is None or self._snapshot is None:
@@ -126,6 +136,33 @@ class Variable:
             # An earlier step overflowed and was not pushed. The next write repairs the buffer.
             return None
         return (before + (after.astype(np.float64) - before) / self.momentum).astype(np.float32)
+
+
+@contextmanager
+def keeping_assignments(snapshots: Mapping[Variable, Tensor]) -> Iterator[None]:
+    """Puts the finite elements that differ from a snapshot back after the block's write.
+
+    This waits for no device. The elements then differ from the write's snapshot, so that the next
+    comparison finds them.
+    """
+    groups: dict[torch.device, list[Variable]] = defaultdict(list)
+    for buffer, snapshot in snapshots.items():
+        groups[snapshot.device].append(buffer)
+    before = []
+    for buffers in groups.values():
+        values = _joined(buffer.tensor for buffer in buffers)
+        is_assigned = values.ne(_joined(snapshots[buffer] for buffer in buffers))
+        before.append((buffers, values, is_assigned & values.isfinite()))
+    yield
+    for buffers, values, is_kept in before:
+        tensors = [buffer.tensor.data for buffer in buffers]
+        parts = values.where(is_kept, _joined(tensors)).split([own.numel() for own in tensors])
+        for tensor, part in zip(tensors, parts, strict=True):
+            tensor.copy_(part.view(tensor.shape))
+
+
+def _joined(tensors: Iterable[Tensor]) -> Tensor:
+    return torch.cat([tensor.detach().flatten() for tensor in tensors])
 
 
 class OwnedWeight(Variable):
