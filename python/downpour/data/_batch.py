@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from downpour import _native
+from downpour._base import _torch_private
 from downpour._base._device import Floats, Upload
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
@@ -49,6 +50,14 @@ class SparseFeatures:
     def weights_or_none(self) -> Tensor | None:
         """Returns one weight per value, or `None` if no feature has weights."""
         return self._weights
+
+
+class Moved(NamedTuple):
+    """A tensor on a device, its version counter when it arrived, and its original on the host."""
+
+    tensor: Tensor
+    version: int
+    original: Tensor
 
 
 class Batch:
@@ -101,6 +110,8 @@ class Batch:
         self._loss_weights: Tensor | None = None
         self.users = optional(columns.users)
         self.epoch = columns.epoch
+        #: The floats that the loader has moved to a device.
+        self.moved: list[Moved] = []
         #: The loader's number for the batch, which copies on other devices keep.
         self.number = number
         #: A number that identifies the data, and each sample's position in it before the shuffle.
@@ -181,6 +192,16 @@ class Batch:
         keys = values.new_full((len(self), width), _native.PADDING).masked_scatter_(present, values)
         return keys if is_padded else keys[:, 0]
 
+    def on_host(self, tensor: Tensor) -> Tensor:
+        """Returns one of the batch's tensors on the CPU. The result must not be changed.
+
+        That waits for no device if the loader has moved the tensor, and it has not changed since.
+        """
+        for moved in self.moved:
+            if moved.tensor is tensor and moved.version == _torch_private.version(tensor):
+                return moved.original
+        return tensor.detach().cpu()
+
     def ids(self, names: Sequence[str] | None = None) -> Tensor:
         """Stacks `batch[name]` of single-valued features into shape `[batch, features]`.
 
@@ -220,6 +241,7 @@ class Batch:
         """Returns a copy in which `change` has replaced each tensor."""
         batch = copy.copy(self)
         batch.sparse = copy.copy(self.sparse)
+        batch.moved = []
         for owner in (batch, batch.sparse):
             tensors = {
                 name: value for name, value in vars(owner).items() if isinstance(value, Tensor)
@@ -230,11 +252,18 @@ class Batch:
 
 def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:
     """Moves the floats of a batch to `device`. The IDs stay where lookups need them."""
+
+    def receive(owner: object, name: str, original: Tensor, tensor: Tensor) -> None:
+        setattr(owner, name, tensor)
+        # A tensor that is made in inference mode has no version counter.
+        if not (tensor.is_cpu or tensor.is_inference()):
+            batch.moved.append(Moved(tensor, _torch_private.version(tensor), original))
+
     batch.sparse = copy.copy(batch.sparse)
     for owner in (batch, batch.sparse):
         for name, value in vars(owner).items():
             if isinstance(value, Tensor) and value.is_floating_point():
-                upload.add(value, device, partial(setattr, owner, name))
+                upload.add(value, device, partial(receive, owner, name, value))
 
 
 def example_batch(schema: Schema, columns: _native.Columns) -> Batch:

@@ -100,13 +100,15 @@ class Inputs:
         features = {}
         for name in (own.name for own in batch.features if names is None or own.name in names):
             keys, _, weights = batch.bags(name)
-            lengths = batch.locate(name)[2].cpu().numpy()
-            floats = None if weights is None else weights.float().numpy(force=True)
-            features[name] = Lists(keys.cpu().numpy(), lengths, floats)
+            _, span, lengths = batch.locate(name)
+            floats = None
+            if weights is not None and (joined := batch.sparse.weights_or_none()) is not None:
+                floats = batch.on_host(joined)[span].float().numpy()
+            features[name] = Lists(keys.cpu().numpy(), lengths.cpu().numpy(), floats)
         numbers = {}
         wanted = [name for name in set(batch.number_names) if names is None or name in names]
         if wanted:
-            matrix = batch.numbers.float().numpy(force=True)
+            matrix = batch.on_host(batch.numbers).float().numpy()
             columns = np.array(batch.number_names)
             numbers = {name: matrix[:, columns == name] for name in wanted}
         return Inputs(features, numbers)
@@ -164,4 +166,6 @@ def chosen_rows(batch: Batch) -> Mask:
     """Marks the samples whose first label and weight are above 0, as far as they have them."""
     labels = next(iter(batch.host_labels.values()), np.ones(len(batch)))
     is_chosen: Mask = labels > 0
-    return is_chosen if batch.weights is None else is_chosen & (batch.weights > 0).cpu().numpy()
+    if batch.weights is not None:
+        is_chosen &= (batch.on_host(batch.weights) > 0).numpy()
+    return is_chosen

@@ -70,6 +70,17 @@ def numbers(schema: Schema, batch: Batch) -> Tensor:
     return batch.numbers
 
 
+def to_device(tensor: Tensor, device: torch.device) -> Tensor:
+    """Moves a tensor. Unlike `Tensor.to`, it does not wait for the work that a GPU has queued."""
+    return _upload(tensor, device) if tensor.is_cpu and device.type == "cuda" else tensor.to(device)
+
+
+@torch.compiler.disable
+def _upload(tensor: Tensor, device: torch.device) -> Tensor:
+    # A view of a part would be pinned with its gaps, and then copied again to close them.
+    return tensor.contiguous().pin_memory().to(device, non_blocking=True)
+
+
 class BatchNorm(nn.Module):
     """A batch norm for `[batch, width]` inputs that also suits short runs and quiet streams.
 

@@ -3,6 +3,7 @@
 from torch import Tensor
 
 from downpour import PADDING, Batch
+from downpour.models._layers import to_device
 
 
 def positive_mean(
@@ -16,7 +17,7 @@ def positive_mean(
         items: The item of each sample, with shape `[batch]`.
         samples: The sample of each loss. Default: each sample has one.
     """
-    counted = (items != PADDING).to(batch.numbers)
+    counted = to_device(items != PADDING, batch.numbers.device).to(batch.numbers)
     if batch.labels.numel():
         counted = counted * (batch.labels.reshape(len(batch), -1)[:, 0] > 0)
     weights = counted if batch.loss_weights is None else counted * batch.loss_weights

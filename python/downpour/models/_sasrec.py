@@ -5,7 +5,7 @@ from torch import Tensor, nn
 from downpour import PADDING, Batch, Schema, Signature
 from downpour.init import Normal
 from downpour.models import _sampling
-from downpour.models._layers import SchemaSource
+from downpour.models._layers import SchemaSource, to_device
 from downpour.nn import Embedding, ItemSet
 
 
@@ -104,7 +104,8 @@ class SASRec(nn.Module):
         if self.training:
             self.item_set.observe(batch)
         queries = self._encode(history)
-        user = (queries * _is_last(history).to(queries).unsqueeze(2)).sum(1)
+        is_last = to_device(_is_last(history), queries.device)
+        user = (queries * is_last.to(queries).unsqueeze(2)).sum(1)
         vectors = {"user": user, "item": self.item_vectors(batch)}
         return vectors | {"positions": queries} if with_positions else vectors
 
@@ -123,7 +124,7 @@ class SASRec(nn.Module):
         # Scoring the negatives takes most of the time, so padding is left out.
         places = (targets != PADDING).flatten().nonzero()[:, 0]
         targets = targets.flatten()[places]
-        places = places.to(queries.device)
+        places = to_device(places, queries.device)
         queries = queries.flatten(0, 1).index_select(0, places)  # [targets, dim]
         drawn, _ = self.item_set.sample(self.uniform_negatives)
         positive = (queries * self.items(targets)).sum(1)

@@ -1,4 +1,5 @@
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -8,7 +9,7 @@ from torch import Tensor, nn
 from downpour import PADDING, Batch, Schema, Signature
 from downpour.init import Normal
 from downpour.models import _sampling
-from downpour.models._layers import SchemaSource, mlp, numbers, pooled_tables
+from downpour.models._layers import SchemaSource, mlp, numbers, pooled_tables, to_device
 from downpour.nn import ItemSet
 
 _HIDDEN_DEFAULT = (128,)
@@ -22,8 +23,15 @@ def _id_dim(schema: Schema, exclude: Collection[str]) -> int | None:
     return None if others or has_numbers or first.pooling != "sum" else first.dim
 
 
+def _floats_to_device(tensor: Tensor, device: torch.device) -> Tensor:
+    return to_device(tensor, device) if tensor.is_floating_point() else tensor
+
+
 class Tower(nn.Module):
     """Maps the features and numbers of one side to unit vectors."""
+
+    #: The indices of this side's columns in `Batch.numbers`.
+    columns: Tensor
 
     def __init__(
         self,
@@ -35,9 +43,9 @@ class Tower(nn.Module):
     ) -> None:
         super().__init__()
         self.tables = pooled_tables(schema, exclude=exclude, init=init)
-        #: The indices of this side's columns in `Batch.numbers`.
-        self.columns = [index for index, name in enumerate(schema.numbers) if name not in exclude]
-        width = self.tables.output_dim + len(self.columns)
+        columns = [index for index, name in enumerate(schema.numbers) if name not in exclude]
+        self.register_buffer("columns", torch.tensor(columns, dtype=torch.int64), persistent=False)
+        width = self.tables.output_dim + len(columns)
         if hidden is None and _id_dim(schema, exclude):
             self.mlp = mlp(width, (), None if width == output_dim else output_dim)
         else:
@@ -45,8 +53,9 @@ class Tower(nn.Module):
 
     def forward(self, sparse: Any, dense: Tensor) -> Tensor:
         inputs = self.tables(sparse).values()
-        if self.columns:
-            inputs = torch.cat([inputs, dense.to(inputs)], 1)
+        if len(self.columns):
+            own = to_device(dense, inputs.device).index_select(1, self.columns)
+            inputs = torch.cat([inputs, own.to(inputs)], 1)
         return F.normalize(self.mlp(inputs), dim=1)
 
 
@@ -128,13 +137,13 @@ class TwoTower(nn.Module):
         if self.training:
             self.item_set.observe(batch)
         return {
-            "user": self.user(batch.sparse, dense[:, self.user.columns]) / self.temperature,
+            "user": self.user(batch.sparse, dense) / self.temperature,
             "item": self.item_vectors(batch),
         }
 
     def item_vectors(self, batch: Batch) -> Tensor:
         """Returns only the `[batch, output_dim]` vectors of the items."""
-        vectors: Tensor = self.item(batch.sparse, batch.numbers[:, self.item.columns])
+        vectors: Tensor = self.item(batch.sparse, batch.numbers)
         return vectors
 
     def training_loss(self, batch: Batch) -> Tensor:
@@ -147,10 +156,12 @@ class TwoTower(nn.Module):
         if self.uniform_negatives:
             drawn, rate = self.item_set.sample(self.uniform_negatives)
             keys = torch.cat([keys, drawn[self.item_feature]])
+            if drawn.sparse.weights_or_none() is not None:
+                drawn = drawn.map(partial(_floats_to_device, device=items.device))
             items = torch.cat([items, self.item_vectors(drawn)])
         offsets = torch.where(keys == PADDING, -1e9, 0.0)
         if self.log_q:
             offsets -= (len(batch) * self.item_set.shares(keys) + rate).log()
         # Other copies of a sample's item are not masked, because the correction counts on them.
-        logits = vectors["user"] @ items.T + offsets.to(items.device)  # [batch, candidates]
+        logits = vectors["user"] @ items.T + to_device(offsets, items.device)  # [batch, items]
         return _sampling.positive_mean(-logits.log_softmax(1).diagonal(), batch, own_keys)
