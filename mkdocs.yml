@@ -137,4 +137,5 @@ nav:
       - Architecture: internals/architecture.md
       - Protocol: internals/protocol.md
       - Simulation: internals/simulation.md
+      - The CUDA stub: internals/cuda-stub.md
       - Optimizations: internals/optimizations.md
