@@ -203,8 +203,6 @@ class Run:
             # The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
             # A quiet stream consists of such batches.
             share = len(batch) / loader.options.train_options.batch_size
-            if self._group is not None and self._group.has_copy:
-                share /= self._group.ranks.size
             self._precision.scaled(loss * share).backward()
             return loss
 

@@ -28,6 +28,12 @@ def run(directory, wrapper, ranks):
     return status, list(zip(*(map(json.loads, log.splitlines()) for log in logs), strict=True))
 
 
+def own_parts(parts):
+    """Returns the samples of each rank, without the copies of rank 0's that idle ranks get."""
+    first, *others = (samples for samples, _ in parts)
+    return [first, *(samples for samples in others if samples != first)]
+
+
 def replay(steps):
     """Trains on the same batches in plain PyTorch. Returns the mean losses and the scores."""
     model = Transformer()
@@ -45,11 +51,10 @@ def replay(steps):
             F.binary_cross_entropy_with_logits(model({"token": tokens[samples]}), labels[samples])
             for samples, _ in parts
         ]
-        mean = torch.stack(losses).mean()
-        mean.backward()
+        (sum(losses[: len(own_parts(parts))]) / len(parts)).backward()
         for optimizer in optimizers:
             optimizer.step()
-        means.append(mean.item())
+        means.append(torch.stack(losses).mean().item())
     with torch.no_grad():
         return means, model({"token": tokens}).sigmoid()
 
@@ -78,9 +83,8 @@ def test_two_ranks_are_killed_and_three_resume(tmp_path, served_bytes, wrapper):
     assert status == 0
     steps = first[:SAVED_STEPS] + second
 
-    # All ranks get a batch that is too small to be divided, and together apply it once.
-    batches = [{sample for samples, _ in parts for sample in samples} for parts in steps]
-    assert sorted(sample for batch in batches for sample in batch) == list(range(SAMPLES))
+    applied = [sample for parts in steps for samples in own_parts(parts) for sample in samples]
+    assert sorted(applied) == list(range(SAMPLES))
     result = json.loads((tmp_path / "result").read_text())
     assert result["progress"] == SAMPLES
 

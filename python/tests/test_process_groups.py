@@ -7,6 +7,7 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
 from unittest import mock
 
 import numpy as np
@@ -15,13 +16,13 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from clusters import listed, wait_until
+from clusters import JOB, Cluster, listed, wait_until
 from ranks import Ranks, whole, wrap
 from support import psctl
 from torch import nn
 
 import downpour
-from downpour._training import _group_owner
+from downpour._training import _group_owner, _wrappers
 from downpour.optim import SGD
 
 WRAPPERS = ["ddp", "fsdp"]
@@ -159,24 +160,29 @@ def assert_is_of_one_moment(cluster, location, checkpoint, name, size):
     return samples
 
 
-def train_beside_pytorch(cluster, name, wrapper):
+def train_beside_pytorch(cluster, name, wrapper, is_scaled):
     plain, model = scorers(wrapper)
     job = cluster.job(name, shards=4, consistency="sync")
     optimizer = job.optimizer(model, SGD(lr=0.5), torch.optim.AdamW(model.parameters(), lr=0.05))
     dense = [*plain.hidden.parameters(), *plain.last.parameters()]
     references = [torch.optim.SGD(plain.item.parameters(), 0.5), torch.optim.AdamW(dense, 0.05)]
+    scaler = torch.amp.GradScaler("cpu", init_scale=64, enabled=is_scaled)
     sizes = []
     # The epochs end with batches of 3 samples, and the second loader's one with a single sample.
     loaders = [job.loader(clicks(19), CLICKS, 4, epochs=2), job.loader(clicks(9), CLICKS, 4)]
     for batch in itertools.chain(*loaders):
         optimizer.zero_grad()
-        loss_of(model, batch).backward()
+        scaler.scale(loss_of(model, batch)).backward()
+        scaler.unscale_(optimizer)
         norm = optimizer.clip_grad_norm_(0.2)
-        optimizer.step()
+        scaler.step(optimizer)
+        scaler.update()
         sizes.append(len(batch))
         parts = [None, None]
         dist.all_gather_object(parts, batch)
         plain.zero_grad()
+        # Rank 1 adds no gradient for its copy of a single sample.
+        parts = parts[:1] if parts[0].numbers.equal(parts[1].numbers) else parts
         (sum(loss_of(plain, part) for part in parts) / 2).backward()
         torch.testing.assert_close(norm, nn.utils.clip_grad_norm_(plain.parameters(), 0.2))
         for reference in references:
@@ -187,16 +193,18 @@ def train_beside_pytorch(cluster, name, wrapper):
     return sorted(sizes), job.progress, loaders[0].timing
 
 
+@pytest.mark.parametrize("is_scaled", [False, True])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
-def test_synchronous_ranks_equal_pytorch(ranks, cluster, name, wrapper):
-    (first, progress, timing), (second, *_) = ranks.run(train_beside_pytorch, name, wrapper)
+def test_synchronous_ranks_equal_pytorch(ranks, cluster, name, wrapper, is_scaled):
+    results = ranks.run(train_beside_pytorch, name, wrapper, is_scaled)
+    (first, progress, timing), (second, *_) = results
     assert (first, second) == ([1, 2, 2, 4, 4, 4, 4, 4], [1, 1, 1, 4, 4, 4, 4, 4])
     assert progress == 2 * 19 + 9
     assert timing["sent_bytes_per_step"] > 0
 
 
-def count_few_samples(cluster, name, wrapper):
-    run = Counting(cluster, name, wrapper)
+def count_few_samples(cluster, name, wrapper, mode):
+    run = Counting(cluster, name, wrapper, consistency=mode)
     steps = 0
     for batch in run.loader(5, epochs=2):
         run.optimizer.zero_grad()
@@ -204,12 +212,28 @@ def count_few_samples(cluster, name, wrapper):
         run.optimizer.clip_grad_norm_(float("inf"))
         run.optimizer.step()
         steps += 1
-    return steps, run.counts(5).tolist(), run.job.progress
+    return steps, run.counts(5).tolist(), run.totals(5)
 
 
+@pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("wrapper", FSDP_FIRST)
-def test_batch_too_small_to_divide_reaches_its_rows_once(ranks, name, wrapper):
-    assert ranks.run(count_few_samples, name, wrapper) == [(4, [2] * 5, 10)] * 2
+def test_batch_too_small_to_divide_counts_once(ranks, name, wrapper, mode):
+    assert ranks.run(count_few_samples, name, wrapper, mode) == [(4, [2] * 5, {10})] * 2
+
+
+def test_idle_rank_gets_zero_gradients_from_any_result():
+    @dataclass(frozen=True)
+    class Result:
+        logits: torch.Tensor
+        others: dict[str, torch.Tensor]
+
+    weight = nn.Parameter(torch.ones(1))
+    result, count = _wrappers.with_zero_gradient((Result(weight * 2, {"scale": weight}), 3))
+    loss = result.logits + result.others["scale"] + count
+    loss.backward()
+    assert (loss.item(), weight.grad.item()) == (6, 0)
+    weight.sum().backward()
+    assert weight.grad.item() == 1
 
 
 def train_through_checkpoints(cluster, name, wrapper, mode, location, size):
@@ -244,6 +268,146 @@ def test_every_checkpoint_is_of_one_moment(ranks, cluster, name, tmp_path, wrapp
     samples = [assert_is_of_one_moment(cluster, tmp_path, one, name, size) for one in names]
     between = [count for count in samples if 8 < count < size]
     assert 8 in samples and between and samples[-1] == size, samples
+
+
+def copy_after_each_step(cluster, name, wrapper, loop, location, event):
+    """Keeps one weight equal to the other, as a program does with a target network."""
+    _, model = scorers(wrapper)
+    module = getattr(model, "module", model)
+    source, target = module.hidden.bias, module.hidden.weight
+    job = cluster.job(name, shards=4)
+    optimizer = job.optimizer(model, dense=torch.optim.SGD(model.parameters(), lr=0.5))
+    batches = list(downpour.Dataset(clicks(12), CLICKS, 4, shuffle=False, shard=False))
+    if loop == "loader":
+        batches = job.loader(clicks(24), CLICKS, 4)
+    elif loop == "prefetch":
+        batches = job.prefetch(batches, lambda batch: {"item": batch["item"]})
+    with ThreadPoolExecutor() as pool, suppress(SystemExit):
+        for step, batch in enumerate(batches):
+            optimizer.zero_grad()
+            loss_of(model, batch).backward()
+            if step == 1 and job.is_chief and event == "checkpoint":
+                pool.submit(psctl, cluster, "checkpoint", "create", name, "--to", str(location))
+                wait_until(job._worker.model.group.native.is_awaited)
+            if step == 1 and job.is_chief and event == "stop":
+                os.kill(os.getpid(), signal.SIGTERM)
+            optimizer.step()
+            with torch.no_grad():
+                _wrappers.local(target)[:, 0] = _wrappers.local(source)
+            if step == 1:
+                expected = whole(target).tolist()
+    if event == "stop":
+        cluster.__exit__(SystemExit, SystemExit(143), None)
+    return expected
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "loop", "event"),
+    [
+        ("fsdp", "loader", "checkpoint"),
+        ("ddp", "own", "checkpoint"),
+        ("ddp", "prefetch", "stop"),
+        pytest.param("ddp", "loader", "stop", marks=pytest.mark.full),
+        pytest.param("fsdp", "own", "stop", marks=pytest.mark.full),
+        pytest.param("fsdp", "prefetch", "checkpoint", marks=pytest.mark.full),
+    ],
+)
+def test_checkpoint_has_writes_after_the_step(ranks, cluster, name, tmp_path, wrapper, loop, event):
+    expected, _ = ranks.run(copy_after_each_step, name, wrapper, loop, tmp_path, event)
+    if event == "stop":
+        with cluster.open(name) as job:
+            job.save(tmp_path)
+    model = downpour.convert(Scorer())
+    with cluster.open(name, checkpoint=tmp_path) as saved:
+        saved.attach(model)
+    assert model.hidden.weight.tolist() == expected
+
+
+def save_before_forward_passes(cluster, name, location, has_loader):
+    run = Counting(cluster, name, "fsdp", checkpoints=location, checkpoint_every="1h")
+    own = ({"row": rows} for rows in torch.arange(12).view(3, 2, 2)[:, dist.get_rank()])
+    names = []
+    for batch in run.loader(12) if has_loader else own:
+        if run.job.is_chief:
+            names.append(run.job.save())
+        run.step(batch["row"])
+    return names
+
+
+@pytest.mark.parametrize("has_loader", [True, False])
+def test_rank_0_saves_shards_before_a_forward_pass(ranks, cluster, name, tmp_path, has_loader):
+    names, _ = ranks.run(save_before_forward_passes, name, tmp_path, has_loader)
+    model = Counter()
+    with cluster.open(name, checkpoint=tmp_path / name / names[-1]) as saved:
+        saved.attach(model)
+        assert saved.table("row").read(range(12)).sum() == 8
+    assert model.total.weight.tolist() == [[8], [8]]
+
+
+def bring_optimizer_state(cluster, name, wrapper, location):
+    model = wrap(Counter(), wrapper)
+    dense = CountingSGD(model.parameters(), lr=1)
+    weight = getattr(model, "module", model).total.weight
+    dense.state[weight]["total"] = torch.full_like(weight, 7)
+    job = cluster.job(name, shards=4)
+    job.optimizer(model, dense=dense)
+    return psctl(cluster, "checkpoint", "create", name, "--to", location) if job.is_chief else None
+
+
+@pytest.mark.parametrize("wrapper", FSDP_FIRST)
+def test_brought_optimizer_state_is_saved_at_once(ranks, cluster, name, tmp_path, wrapper):
+    ranks.run(bring_optimizer_state, name, wrapper, str(tmp_path))
+    psctl(cluster, "checkpoint", "restore", str(tmp_path), name, "--replace", "--yes")
+    run = Counting(cluster, name, None)
+    with run.job:
+        [state] = run.dense.state.values()
+        assert state["total"].tolist() == [[7], [7]]
+
+
+def train_while_servers_restart(_, address, wrapper, mode, directory):
+    with downpour.connect(address) as cluster:
+        options = {"checkpoints": directory / "checkpoints", "checkpoint_every": "1h"}
+        run = Counting(cluster, JOB, wrapper, consistency=mode, **options)
+        for batch in run.loader(2000):
+            run.step(batch["row"])
+            (directory / "started").touch()
+            has_restarted = torch.tensor(int((directory / "hurry").exists()))
+            dist.broadcast(has_restarted, 0)
+            if has_restarted:
+                break
+        return run.totals(2000), set(run.counts(2000).tolist())
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "mode", "order"),
+    [("ddp", "async", "in turn"), pytest.param("fsdp", "sync", "together", marks=pytest.mark.full)],
+)
+def test_planned_restart_of_servers_loses_nothing(ranks, tmp_path, wrapper, mode, order):
+    with Cluster(tmp_path, servers=2) as cluster, ThreadPoolExecutor() as pool:
+        arguments = (cluster.address, wrapper, mode, tmp_path)
+        training = pool.submit(ranks.run, train_while_servers_restart, *arguments)
+        wait_until(lambda: (tmp_path / "started").exists() or training.done())
+        for servers in [cluster.servers] if order == "together" else zip(cluster.servers):
+            cluster.stop(*servers)
+        assert not training.done()
+        cluster.restart_servers()
+        (tmp_path / "hurry").touch()
+        for totals, counts in training.result():
+            assert len(totals) == 1 and counts == {0, 1}
+
+
+def crash_on_another_cluster(_, address, location):
+    with downpour.connect(address) as cluster:
+        train_until_crash(cluster, JOB, "ddp", location, 3)
+
+
+def test_server_does_not_wait_for_a_group_that_has_ended(ranks, tmp_path):
+    with Cluster(tmp_path, server_flags=["--save-timeout-ms=600000"]) as cluster:
+        ranks.run(crash_on_another_cluster, cluster.address, tmp_path / "checkpoints")
+        [server] = cluster.servers
+        server.child.terminate()
+        assert server.child.wait(120) == 1
+        assert server.count("a process group has ended without storing")
 
 
 class CrashError(Exception):
@@ -302,17 +466,17 @@ def test_sigterm_of_one_rank_stops_all_after_a_step(ranks, cluster, name, tmp_pa
     assert assert_is_of_one_moment(cluster, tmp_path, checkpoint, name, 40) == 12
 
 
-def skip_faulty_steps(cluster, name, mode):
+def skip_faulty_steps(cluster, name, wrapper, mode):
     torch.manual_seed(0)
     module = nn.Sequential(downpour.nn.Embedding("item", 4), nn.Linear(4, 1))
-    model = wrap(module, "ddp")
+    model = wrap(module, wrapper)
     job = cluster.job(name, shards=4, consistency=mode)
     dense = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer = job.optimizer(model, SGD(lr=0.1), dense, on_nonfinite="skip")
     scaler = torch.amp.GradScaler("cpu", init_scale=4)
     changes = []
     for scaled, is_faulty in itertools.product([True, False], repeat=2):
-        rows, weight = job.table("item").read([0, 1]), module[1].weight.detach().clone()
+        rows, weight = job.table("item").read([0, 1]), dense_weights(module[1])[0]
         optimizer.zero_grad()
         # Only the rows of rank 1 overflow, so the all-reduce does not tell rank 0.
         factor = torch.inf if is_faulty and dist.get_rank() == 1 else 1
@@ -325,7 +489,7 @@ def skip_faulty_steps(cluster, name, mode):
         else:
             optimizer.step()
         moved = (job.table("item").read([0, 1]) != rows).any(axis=1).tolist()
-        changes.append([*moved, not module[1].weight.equal(weight)])
+        changes.append([*moved, not dense_weights(module[1])[0].equal(weight)])
     return changes, scaler.get_scale()
 
 
@@ -337,9 +501,10 @@ def scaling_gradient(factor):
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])
-def test_all_ranks_skip_a_step_that_one_cannot_take(ranks, name, mode):
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_all_ranks_skip_a_step_that_one_cannot_take(ranks, name, wrapper, mode):
     expected = ([[False] * 3, [True] * 3] * 2, 2)
-    assert ranks.run(skip_faulty_steps, name, mode) == [expected] * 2
+    assert ranks.run(skip_faulty_steps, name, wrapper, mode) == [expected] * 2
 
 
 def make_mistakes(cluster, name):

@@ -196,6 +196,7 @@ def test_hooks_are_removed_from_a_copy():
     calls = []
     module = nn.Identity()
     module.register_forward_pre_hook(hook)
+    module.register_forward_hook(hook)
     module.register_forward_pre_hook(lambda *arguments: calls.append("kept"))
     module.register_load_state_dict_pre_hook(hook)
     module.register_load_state_dict_post_hook(hook)
@@ -245,6 +246,22 @@ def test_module_calls_its_private_methods():
     assert calls == ["apply"]
     with pytest.raises(RuntimeError, match=r"(?s)Missing.*absent.*refused \['0.entry'\]"):
         model.load_state_dict(model.state_dict())
+
+
+def test_unscaling_is_recognized():
+    class Watching(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            if _torch_private.is_unscaling(func):
+                calls.append(args[0])
+            return func(*args, **(kwargs or {}))
+
+    calls = []
+    weight = nn.Parameter(torch.ones(1))
+    scaler = torch.amp.GradScaler("cpu")
+    scaler.scale(weight).backward()
+    with Watching():
+        scaler.unscale_(torch.optim.SGD([weight]))
+    assert calls == [[weight.grad]]
 
 
 def test_scaler_leaves_an_overflow_to_the_optimizer():

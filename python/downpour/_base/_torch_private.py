@@ -148,13 +148,14 @@ def has_hooks(module: nn.Module) -> bool:
     return any(hooks) or any(parameter._backward_hooks for parameter in module.parameters())
 
 
-def remove_hooks(module: nn.Module, functions: Collection[Callable[..., None]]) -> None:
-    """Removes forward pre-hooks and state hooks. A copy of a module has no handles for them."""
+def remove_hooks(module: nn.Module, functions: Collection[Callable[..., object]]) -> None:
+    """Removes forward hooks and state hooks. A copy of a module has no handles for them."""
     for hooks in (
         module._load_state_dict_pre_hooks,
         module._load_state_dict_post_hooks,
         module._state_dict_pre_hooks,
         module._forward_pre_hooks,
+        module._forward_hooks,
     ):
         for key, hook in list(hooks.items()):
             if getattr(hook, "hook", hook) in functions:
@@ -203,6 +204,11 @@ def run_load_hooks(module: nn.Module, *arguments: object) -> None:
 def is_called_by_clipping() -> bool:
     """Returns whether PyTorch's clipping has called this function's caller. It has no hook."""
     return sys._getframe(2).f_globals is vars(nn.utils.clip_grad)
+
+
+def is_unscaling(function: object) -> bool:
+    """Returns whether a gradient scaler checks its list of gradients with this function."""
+    return function is torch._amp_foreach_non_finite_check_and_unscale_
 
 
 def note_overflow() -> None:

@@ -51,7 +51,7 @@ class Part:
     #: See `Batch.order`.
     order: tuple[int, NDArray[np.uint64]] | None
     number: int
-    #: Whether the batch is too small to be divided, so that every rank gets all of it.
+    #: Whether the batch has no samples left for this rank, which then gets those of rank 0.
     is_copy: bool
     #: The job's progress through its data, in epochs.
     progress: float
@@ -101,7 +101,6 @@ class Leader:
 
     def send(self, message: object) -> None:
         self._has_ended = isinstance(message, End)
-        self._group.has_copy = False
         self._group.send([message] * self.ranks)
         self._sent_at = time.monotonic()
 
@@ -110,7 +109,6 @@ class Leader:
         progress = self._group.native.epoch_progress()
         parts = divide(step, self.ranks, smallest, progress, self._session.native.plateau_scale())
         self._group.send(parts)
-        self._group.has_copy = parts[0].is_copy
         self._sent_at = time.monotonic()
         return parts[0]
 
@@ -135,8 +133,6 @@ class Leader:
                 with suppress(RuntimeError):
                     self.send(_portable(error))
             raise
-        finally:
-            self._group.has_copy = False
 
 
 def _portable(error: Exception) -> Exception:
@@ -164,7 +160,7 @@ def follow(group: GroupOwner) -> Generator[Start | Part | End, None, None]:
                 has_validated = False
                 native.follow(message.progress, message.plateau_scale)
                 group.is_counted_by_leader = True
-                group.has_copy = message.is_copy
+                group.is_idle = message.is_copy
                 yield message
             elif isinstance(message, Start):
                 yield message
@@ -173,7 +169,7 @@ def follow(group: GroupOwner) -> Generator[Start | Part | End, None, None]:
         group.is_counted_by_leader = False
         raise
     finally:
-        group.has_copy = False
+        group.is_idle = False
     native.end_steps()
     if message.has_best_model:
         native.follow_best_model()
@@ -186,9 +182,10 @@ def divide(
     """Returns a part of `smallest` or more samples for each rank. Sizes differ by at most 1."""
     columns = step.columns
     assert columns is not None, "this loop reads its own data"
-    is_copy = columns.size < ranks * smallest
-    bounds = [-(-columns.size * rank // ranks) for rank in range(ranks + 1)]
-    ranges = [(0, columns.size)] * ranks if is_copy else itertools.pairwise(bounds)
+    count = min(ranks, columns.size // smallest)
+    bounds = [-(-columns.size * rank // count) for rank in range(count + 1)]
+    ranges = list(itertools.pairwise(bounds))
+    ranges += ranges[:1] * (ranks - count)
     # The values are ordered by feature, and then by sample.
     offsets = np.concatenate([[0], columns.lengths.cumsum()])
     order = columns.order
@@ -197,11 +194,11 @@ def divide(
             _samples(columns, offsets, start, stop),
             None if order is None else (order[0], order[1][start:stop]),
             step.number,
-            is_copy,
+            rank >= count,
             progress,
             plateau_scale,
         )
-        for start, stop in ranges
+        for rank, (start, stop) in enumerate(ranges)
     ]
 
 

@@ -8,9 +8,9 @@ import logging
 import math
 import threading
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
-from typing import NoReturn
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager
+from typing import NoReturn, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -28,6 +28,8 @@ from downpour._training._variables import OwnedWeight, Variable
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
+
+_Batch = TypeVar("_Batch")
 
 #: The ranks compare their weights and gradients in their first steps, and then at this interval.
 _FIRST_COMPARED_STEPS = 2
@@ -59,7 +61,8 @@ class GroupOwner(DenseOwner):
     Attributes:
         mirror: The dense tensors that the job stores.
         is_counted_by_leader: Whether the push of rank 0 has the samples of this rank's next step.
-        has_copy: Whether all ranks have got the same batch from the loader.
+        is_idle: Whether the loader had no samples for this rank. Its batch is then a copy of that
+            of rank 0, and adds no gradient.
     """
 
     is_collective = True
@@ -83,13 +86,17 @@ class GroupOwner(DenseOwner):
         self._check_workers()
         self.ranks = Ranks()
         self.is_counted_by_leader = False
-        self.has_copy = False
+        self.is_idle = False
         self._steps = 0
         self._gradient_sums: dict[Variable, Floats] = {}
         #: Whether checkpoints wait for this rank, which is then rank 0.
         self._is_holding = False
         #: Whether a step has changed some of the rows and dense weights, and perhaps not all.
         self._is_in_step = False
+        #: Whether a checkpoint or a stop waits until the program has ended its step.
+        self._has_request = False
+        #: The number of open loops over `job.loader` and `job.prefetch`.
+        self._loops = 0
         self._is_alone = False
         #: The result of `_state_id` when the job last had this rank's state.
         self._stored_id: object = None
@@ -127,6 +134,7 @@ class GroupOwner(DenseOwner):
         self.native = self._session.join_group(self.is_leader)
         self._is_holding = False
         self._is_in_step = False
+        self._has_request = False
         with self._running_alone(self._gathered):
             return self.mirror.define(lambda _: OwnedWeight.DEFINITION)
 
@@ -157,11 +165,12 @@ class GroupOwner(DenseOwner):
         state = stored_state(self._session)
         if state is not None or self.optimizers.version > 0:
             self.optimizers.load_state(state, self.paths, _wrappers.distributed_like)
+        self._stored_id = self._state_id()
         # The program may have loaded a state before it gave the optimizers to a new job.
-        is_missing = state is None and self.optimizers.has_state and not self.is_sharded
-        self._stored_id = None if is_missing else self._state_id()
+        is_missing = state is None and self.optimizers.has_state
         # Rank 0 must not change the job's copy while another rank reads it.
-        self.ranks.exchange(Point.ATTACH)
+        if any(self.ranks.exchange(Point.ATTACH, is_missing).values()):
+            self._write()
 
     def _all_buffers(self) -> list[Variable]:
         return [*self.mirror.buffers, *self.mirror.merged_buffers, *self.mirror.exact_buffers]
@@ -191,7 +200,8 @@ class GroupOwner(DenseOwner):
         # A rank that waits in one of the model's own operations cannot report the mismatch.
         message = (
             "rank 0 waits for the other ranks' shards of the dense weights; save, evaluate and "
-            "export on all ranks, or on rank 0 between optimizer.step() and the loader's next batch"
+            "export on all ranks, or on rank 0 between optimizer.step() and the next forward pass, "
+            "while the others do not wait in an operation of torch.distributed"
         )
         warning = threading.Timer(_SILENT_WAIT_S, _log.warning, [message])
         if self.is_leader:
@@ -206,12 +216,12 @@ class GroupOwner(DenseOwner):
         if not (self.is_sharded or self.is_leader):
             return
         with record_function("downpour::store"):
+            self._require_distributed_state()
             self._hold()
             for variable in self._weights:
                 values = self._gathered(variable)
                 if self.is_leader:
                     self._session.write_dense(variable.name, floats(values))
-            self._require_distributed_state()
             state = self.optimizers.state(self.paths, self._gathered_state)
             if self.is_leader:
                 for buffer in self._all_buffers():
@@ -272,11 +282,55 @@ class GroupOwner(DenseOwner):
 
         return _wrappers.running_alone(self._module, whole_of)
 
+    # The events between steps. What follows `optimizer.step()`, such as a clamp, is part of a step.
+
+    def serving_requests(
+        self, batches: Generator[_Batch, None, None]
+    ) -> Generator[_Batch, None, None]:
+        """Yields a loop's batches, and serves checkpoints and stops before each."""
+        self._loops += 1
+        try:
+            with closing(batches):
+                self._serve_requests()
+                for batch in batches:
+                    yield batch
+                    self._serve_requests()
+        finally:
+            self._loops -= 1
+
+    def before_forward(self, trains: bool) -> None:
+        if self._is_alone:
+            return
+        if trains and not self._loops:
+            self._serve_requests()
+        if self.is_sharded:
+            # Inside FSDP's all-gather, a rank could not help rank 0 to store.
+            self._meet(Point.FORWARD)
+
+    def _serve_requests(self) -> None:
+        if not self._has_request:
+            return
+        self._has_request = False
+        meeting = self._meet(Point.BETWEEN_STEPS, self.native.is_awaited())
+        self._stop_if_asked(meeting)
+        if any(meeting.values()):
+            self._write()
+            if not self.is_sharded:
+                # The model's own operations may have a timeout that is too short for a checkpoint.
+                self.ranks.exchange(Point.STORE)
+            _signals.stop_deferring()
+
+    def _meet(self, point: Point, *values: float) -> Meeting:
+        """Waits for all ranks, and helps rank 0 to store the state meanwhile."""
+        with record_function("downpour::wait"):
+            while (meeting := self.ranks.exchange(point, *values)).points[0] is Point.STORE:
+                self._write()
+        return meeting
+
     # The events of a step, in their order.
 
     def pushes_rows(self) -> bool:
-        """Returns whether this rank's rows get gradients. Only a round averages copies."""
-        return self.is_leader or not self.has_copy or self._session.native.consistency() == "sync"
+        return not self.is_idle
 
     def total_norm(self, rows: list[Tensor], averaged: float | None, dense: list[Tensor]) -> Tensor:
         """Returns the same norm of all gradients on every rank.
@@ -288,8 +342,7 @@ class GroupOwner(DenseOwner):
         meeting = self.ranks.exchange(Point.CLIP, own, float(_wrappers.total_norm(dense)))
         row_norms = torch.tensor(meeting.values(0), device="cpu")
         # Without a round, this is the norm of the mean if no two ranks have a row in common.
-        contributors = 1 if self.has_copy else self.ranks.size
-        row_norm = row_norms.norm() / contributors if averaged is None else row_norms.max()
+        row_norm = row_norms.norm() / self.ranks.size if averaged is None else row_norms.max()
         return row_norm.hypot(torch.tensor(meeting.values(1), device="cpu").max())
 
     def maximum(self, point: Point, value: float) -> float:
@@ -307,6 +360,8 @@ class GroupOwner(DenseOwner):
 
     def agree(self, is_finite: bool) -> bool:
         self._require_no_backup_workers()
+        # The program may have taken no batch, and called only parts of the model.
+        self._serve_requests()
         _signals.start_deferring()
         for variable, total in self._gradient_sums.items():
             if is_finite and not math.isfinite(total[0]):
@@ -363,15 +418,7 @@ class GroupOwner(DenseOwner):
             self.native.wait_for_pushes()
             meeting = self.ranks.exchange(Point.PUSHED, self.native.is_awaited())
         self._is_in_step = False
-        self._stop_if_asked(meeting)
-        if any(meeting.values()):
-            self._write()
-            # The program may yet change the weights, and only on some ranks' shards.
-            self._stored_id = None if self.is_sharded else self._stored_id
-            if not self.is_sharded:
-                # The model's own operations may have a timeout that is too short for a checkpoint.
-                self.ranks.exchange(Point.STORE)
-            _signals.stop_deferring()
+        self._has_request = meeting.must_stop or any(meeting.values())
 
     def _stop_if_asked(self, meeting: Meeting) -> None:
         if meeting.must_stop:
@@ -387,10 +434,6 @@ class GroupOwner(DenseOwner):
         return self.ranks.scatter(list(messages))
 
     def receive(self) -> object:
-        """Waits for the next message of rank 0, and helps it to store the state meanwhile."""
-        with record_function("downpour::wait"):
-            while (meeting := self.ranks.exchange(Point.BATCH)).points[0] is Point.STORE:
-                self._write()
-                _signals.stop_deferring()
-            self._stop_if_asked(meeting)
-            return self.ranks.scatter(None)
+        """Waits for the next message of rank 0."""
+        self._stop_if_asked(self._meet(Point.BATCH))
+        return self.ranks.scatter(None)

@@ -427,7 +427,10 @@ class Loader:
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
-        return batches_of(self._events_of_rank())
+        batches = batches_of(self._events_of_rank())
+        model = self._worker.model
+        group = model.group if model is not None and self.train else None
+        return batches if group is None else group.serving_requests(batches)
 
     def _events_of_rank(self) -> Events:
         model = self._worker.require_model()

@@ -407,6 +407,9 @@ class AttachedModel:
         if self.trains:
             hooks.enter_context(root.register_forward_pre_hook(_choose_weights, prepend=True))
             hooks.enter_context(root.register_state_dict_pre_hook(_make_exact))
+        if self.group is not None:
+            hooks.enter_context(root.register_forward_pre_hook(_before_rank_forward, prepend=True))
+            hooks.enter_context(root.register_forward_hook(_after_rank_forward))
         hooks.enter_context(root.register_load_state_dict_pre_hook(_before_load))
         hooks.enter_context(root.register_load_state_dict_post_hook(_after_load))
 
@@ -590,10 +593,27 @@ def _make_exact(module: nn.Module, *_: object) -> None:
         model.step.make_exact()
 
 
+def _live_group(module: nn.Module) -> GroupOwner | None:
+    model = _models.get(id(module))
+    return model.group if model is not None and model.step.is_live else None
+
+
+@torch.compiler.disable
+def _before_rank_forward(module: nn.Module, _: object) -> None:
+    if (group := _live_group(module)) is not None:
+        group.before_forward(trains=module.training and torch.is_grad_enabled())
+
+
+@torch.compiler.disable
+def _after_rank_forward(module: nn.Module, _: object, result: object) -> object:
+    group = _live_group(module)
+    return _wrappers.with_zero_gradient(result) if group is not None and group.is_idle else None
+
+
 def remove_copied_hooks(module: nn.Module) -> None:
     """Removes the hooks that a copy of an attached model has taken along."""
     hooks = (_before_load, _after_load, _before_forward, _choose_weights, _make_exact)
-    _torch_private.remove_hooks(module, hooks)
+    _torch_private.remove_hooks(module, (*hooks, _before_rank_forward, _after_rank_forward))
 
 
 def _stand_in(parameter: Tensor) -> nn.Parameter:

@@ -83,6 +83,10 @@ class Prefetched(Generic[OwnBatch]):
         return len(cast(Sized, self.batches))
 
     def __iter__(self) -> Generator[OwnBatch, None, None]:
+        group = self.model.group
+        return self._loop() if group is None else group.serving_requests(self._loop())
+
+    def _loop(self) -> Generator[OwnBatch, None, None]:
         model = self.model
         step = model.step
         ahead = self.unfinished.start(self.batches)

@@ -39,6 +39,9 @@ class Point(IntEnum):
     STEP = 5
     PUSHED = 6
     STORE = 7
+    FORWARD = 8
+    #: The program has ended a step, during which a checkpoint or a stop was requested.
+    BETWEEN_STEPS = 9
 
     def __str__(self) -> str:
         return _ACTIVITIES.get(self, "calls optimizer.step()")
@@ -50,7 +53,11 @@ _ACTIVITIES = {
     Point.CLIP: "clips its gradients",
     Point.SCALE: "calls a GradScaler's step()",
     Point.STORE: "saves, evaluates, exports or closes the job",
+    Point.FORWARD: "calls the model",
+    Point.BETWEEN_STEPS: "begins its next step",
 }
+#: Where a rank may be while rank 0 stores the weights.
+_STORING_POINTS = (Point.STORE, Point.BATCH, Point.FORWARD, Point.BETWEEN_STEPS)
 
 
 class OutOfStepError(UsageError):
@@ -77,8 +84,7 @@ class Meeting:
     def check(self) -> None:
         """Fails if a rank is at another point than rank 0."""
         first = self.points[0]
-        # Rank 0 may store the weights while the others wait for their next batch.
-        allowed = (first, Point.BATCH) if first is Point.STORE else (first,)
+        allowed = _STORING_POINTS if first is Point.STORE else (first,)
         for rank, point in enumerate(self.points):
             if point not in allowed:
                 raise OutOfStepError(

@@ -1,5 +1,7 @@
 """Looks through `DistributedDataParallel` and `fully_shard`. This module knows no job."""
 
+import copy
+import dataclasses
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -82,6 +84,24 @@ def total_norm(tensors: Iterable[Tensor]) -> Tensor:
         by_mesh.setdefault(tensor.device_mesh if is_sharded(tensor) else None, []).append(tensor)
     norms = [whole(nn.utils.get_total_norm(own)).float().cpu() for own in by_mesh.values()]
     return nn.utils.get_total_norm(norms)
+
+
+def with_zero_gradient(result: object) -> object:
+    """Copies a model's result. Its backward pass takes the same course, but computes zeros."""
+
+    def convert(leaf: object) -> object:
+        if isinstance(leaf, Tensor) and leaf.requires_grad:
+            tensor = leaf.clone()
+            tensor.register_hook(torch.zeros_like)
+            return tensor
+        if not dataclasses.is_dataclass(leaf):
+            return leaf
+        copied = copy.copy(leaf)
+        for field in dataclasses.fields(leaf):
+            object.__setattr__(copied, field.name, with_zero_gradient(getattr(leaf, field.name)))
+        return copied
+
+    return _torch_private.pytree.tree_map(convert, result)
 
 
 @contextmanager

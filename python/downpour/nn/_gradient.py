@@ -56,6 +56,8 @@ class RowGradient(Tensor):
         kwargs = kwargs or {}
         name = getattr(func, "__name__", "")
         with _torch_private.ignoring_subclasses():
+            if _torch_private.is_unscaling(func):
+                return _unscale(func, args)
             if "foreach" in name:
                 return _apply_to_lists(func, args, kwargs)
             operands = list(_tensors([*args, *kwargs.values()]))
@@ -193,6 +195,15 @@ def _apply_to_lists(
         if own and result.dim() > 0:
             mark(result, own)
     return results
+
+
+def _unscale(func: Callable[..., object], args: Sequence[object]) -> object:
+    """Unscales the rows by themselves, because FSDP's gradients cannot be in a list with them."""
+    gradients = list(_tensors(args[:1]))
+    rows = [gradient for gradient in gradients if isinstance(gradient, RowGradient)]
+    if others := [gradient for gradient in gradients if not isinstance(gradient, RowGradient)]:
+        func(others, *args[1:])
+    return func(rows, *args[1:])
 
 
 def _unknown_rows(table: str) -> UsageError:
