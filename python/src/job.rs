@@ -263,7 +263,7 @@ impl Job {
             let variables = state.dense_variables().to_vec();
             let mut trained = Vec::from_iter(dense.iter().map(|&at| variables[at]));
             for name in &tables {
-                trained.push(job.existing_table(name)?.id());
+                trained.push(job.variables().id(name)?);
             }
             let push = state.defer_push(&computation, samples, trained.into_iter())?;
             Ok(push.map(|push| DeferredPush::new(shared, variables, push)))
