@@ -248,7 +248,7 @@ impl Job {
     }
 
     /// Ends a loader's step that will have gradients for these tables and dense variables. Returns
-    /// `None` for any other step. See [`StepState::defer_push`].
+    /// `None` for a step that must be pushed at once. See [`StepState::defer_push`].
     fn defer_push(
         &self,
         py: Python<'_>,

@@ -205,7 +205,13 @@ impl ManualLoop {
             self.context.metrics.lock().set_start_clock(self.clock);
         }
         let batch = &Encoded::default();
-        let source = GradientSource { clock: self.clock, progress: self.epoch, samples, batch };
+        let source = GradientSource {
+            clock: self.clock,
+            progress: self.epoch,
+            samples,
+            batch,
+            unseen_pushes: 0,
+        };
         span.int("downpour.step", self.clock).int("downpour.samples", samples);
         let buffers = self.context.buffer_changes(&dense_gradients);
         let ending = self.context.end_step();

@@ -113,7 +113,8 @@ pub(crate) struct PushStats {
     pub(crate) staleness: f64,
     /// How many of those were this worker's. `None` if the step did not see them.
     pub(crate) replayed: Option<f64>,
-    /// How many were this worker's, in a loop that replays only while the worker is alone.
+    /// How many were this worker's and were not replayed, because it was not alone or had deferred
+    /// them.
     pub(crate) unreplayed: f64,
     /// Number of steps that the fastest worker advanced in that time, as the maximum over shards.
     /// `None` if no server reported it.
@@ -732,8 +733,9 @@ async fn acknowledged(
     drop(slot);
     let own_parts = receipt.as_ref().map(|receipt| receipt.sequences.parts_since(&pulled));
     let mut stats = PushStats::new(&outcome, own_parts, ahead, round.is_some());
-    if !is_replayed && let Some(own) = &mut stats.replayed {
-        stats.unreplayed = std::mem::take(own);
+    if let Some((own, receipt)) = stats.replayed.as_mut().zip(receipt.as_ref()) {
+        stats.unreplayed = if is_replayed { own.min(receipt.unseen_pushes as f64) } else { *own };
+        *own -= stats.unreplayed;
     }
     let late = outcome.late();
     if let Some(receipt) = receipt {

@@ -43,6 +43,8 @@ const PREFETCH_ROWS: usize = 12;
 pub(crate) struct Receipt {
     pub(super) sequences: PushSequences,
     pub(super) acknowledged: OnceLock<Instant>,
+    /// The number of deferred pushes that came too late to be replayed for the push's step.
+    pub(super) unseen_pushes: usize,
 }
 
 /// The keys of the batches whose gradients the servers may not have yet, by the batch's number.

@@ -25,7 +25,7 @@ use super::loss_check::LossCheck;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::pipeline::{Command, LoadedBatch, Push};
 use super::pulled_rows::PulledRows;
-use super::replay::PushReplayer;
+use super::replay::{PushReplayer, Receipt};
 use super::rounds::divisor;
 use super::{OnNonFinite, STOP_GRACE};
 use crate::asynchrony::Asynchrony;
@@ -73,6 +73,8 @@ pub struct Step {
     pub(super) covered: Covered,
     /// The number of batches, up to this one, that the step's push does not cover.
     pub(super) held: usize,
+    /// See [`Receipt::unseen_pushes`].
+    unseen_pushes: usize,
     is_scored: bool,
     is_in_fixed_round: bool,
     guard: StepGuard,
@@ -157,6 +159,8 @@ pub(super) struct GradientSource<'a> {
     pub(super) samples: u64,
     /// Empty if the caller supplied the data.
     pub(super) batch: &'a Encoded,
+    /// See [`Receipt::unseen_pushes`].
+    pub(super) unseen_pushes: usize,
 }
 
 impl Context {
@@ -258,6 +262,8 @@ impl Context {
         let mut push =
             Push { clock: source.clock, lr_scales, epoch: source.progress, ..Push::default() };
         push.progress = progress;
+        push.receipt =
+            Arc::new(Receipt { unseen_pushes: source.unseen_pushes, ..Receipt::default() });
         let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
         let mut not_finite = None;
         let bytes = table_gradients.iter().map(|table| size_of_val(&table.gradient[..])).sum();
@@ -349,7 +355,7 @@ impl Context {
         merged
     }
 
-    fn has_momentum(&self) -> bool {
+    pub(super) fn has_momentum(&self) -> bool {
         let state = self.session.state();
         let mut optimizers = state.view.variables.iter().map(|variable| &variable.spec.optimizer);
         // The optimizer of a worker may have a momentum too.
@@ -387,6 +393,7 @@ impl Step {
         context: Arc<Context>,
     ) -> Self {
         context.open.fetch_add(1, Ordering::Relaxed);
+        let unseen_pushes = context.missing_pushes.load(Ordering::Relaxed).min(1);
         let span = Span::internal(&loaded.traceparent, "compute");
         context.keep_pulled(&loaded.prepared.tables(), &loaded.rows);
         context.pulled_rows.lock().count_batch(&loaded.prepared);
@@ -436,6 +443,7 @@ impl Step {
             covered: Covered::new(std::slice::from_ref(&place)),
             place,
             held: 0,
+            unseen_pushes,
             is_scored,
             is_in_fixed_round: loaded.is_in_fixed_round,
             order,
@@ -634,7 +642,13 @@ impl Step {
 
     fn source(&self) -> GradientSource<'_> {
         let clock = self.clock();
-        GradientSource { clock, progress: self.progress, samples: self.samples, batch: &self.batch }
+        GradientSource {
+            clock,
+            progress: self.progress,
+            samples: self.samples,
+            batch: &self.batch,
+            unseen_pushes: self.unseen_pushes,
+        }
     }
 
     /// Finishes the step and pushes its gradients in the background, without copying them.

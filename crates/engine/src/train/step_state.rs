@@ -763,7 +763,10 @@ impl StepState {
     }
 
     /// Like [`StepState::push`], for gradients that a device is still computing. `trained` has the
-    /// variables that will get one. Returns `None`, and changes nothing, without a loader's step.
+    /// variables that will get one.
+    ///
+    /// Returns `None`, and changes nothing, without a loader's step. It also does so in a job with
+    /// momentum, which one missed step can make diverge.
     ///
     /// # Errors
     /// Fails if the program fetches ahead without having declared it.
@@ -773,7 +776,7 @@ impl StepState {
         samples: u64,
         trained: impl Iterator<Item = VariableId>,
     ) -> Result<Option<DeferredPush>> {
-        if self.step.is_none() {
+        if self.step.as_ref().is_none_or(|step| step.context().has_momentum()) {
             return Ok(None);
         }
         let batches = self.end_step(computation, samples, trained)?;
