@@ -89,6 +89,25 @@ def test_dependent_lookups_select_the_rows_of_the_live_model(job, tmp_path):
         downpour.load(tmp_path / "model")
 
 
+def test_stages_and_network_agree_among_nearly_equal_scores(job, tmp_path):
+    def slot_and_row(self, ids):
+        scores = self.keys(self.token(ids))
+        # Only a graph that does not need `scores` itself could fuse the product with the division.
+        slots = (scores / 3).topk(1).indices
+        return {"slots": slots.float(), "rows": self.memory(slots)[..., 0], "scores": scores}
+
+    model = new_model(slot_and_row)
+    model.keys.weight.data[:, 0] = 1 + torch.arange(SLOTS) * 2.0**-23
+    job.optimizer(model)
+    job.table("memory").write(np.arange(SLOTS), np.arange(SLOTS).repeat(4).reshape(-1, 4))
+    tied = torch.arange(100, 1100)
+    job.table("token").write(tied, torch.rand(len(tied), 1) * torch.eye(4)[0])
+    job.export(tmp_path / "model", torch.arange(1, 9).view(4, 2))
+    found = downpour.load(tmp_path / "model").predict(columns(tied.view(-1, 2)))
+    assert len(np.unique(found["slots"])) > 1
+    np.testing.assert_array_equal(found["rows"], found["slots"])
+
+
 class Memory(nn.Module):
     """Two memory layers that share their table."""
 

@@ -58,8 +58,8 @@ def build(
             whole = _onnx.convert(dense, list(results), aliases)
             proto, _ = _onnx.extract(whole, list(results), list(dense.inputs))
             lookups = [value.name for value in proto.graph.input if value.name in dense.computed]
-            ids = IdGraph(dense, whole, lookups) if lookups else None
-            session = _Session(dense, proto, ids)
+            ids = IdGraph(dense, whole, proto, lookups) if lookups else None
+            session = _Session(dense, proto, list(results), ids)
             if dense.derives_schema:
                 session.verify_numbers(results)
             if ids:
@@ -126,8 +126,11 @@ def _probe(name: str, shape: tuple[int, ...], is_weight: bool) -> Tensor:
 class _Session:
     """The graph in ONNX Runtime, with the dense variables as inputs."""
 
-    def __init__(self, dense: _onnx.Dense, proto: "ModelProto", ids: IdGraph | None) -> None:
+    def __init__(
+        self, dense: _onnx.Dense, proto: "ModelProto", outputs: list[str], ids: IdGraph | None
+    ) -> None:
         self._session = _onnx.start_session(proto)
+        self._outputs = outputs
         self._ids = ids
         self.dense = dense
         self.names = [value.name for value in proto.graph.input]
@@ -140,7 +143,7 @@ class _Session:
 
     def _run(self, values: Values) -> list[NDArray[np.float32]]:
         feed = {name: values[name].numpy() for name in self.names}
-        return list(self._session.run(None, feed))
+        return list(self._session.run(self._outputs, feed))
 
     def _values(self, size: int) -> Values:
         """Returns the example, shortened or repeated to `size` samples, and the weights."""

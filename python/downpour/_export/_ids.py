@@ -5,16 +5,18 @@ by itself, on the rows that the model has read, so that a difference does not sp
 """
 
 import base64
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
-from downpour._export import _onnx
+from downpour._export import _junctions, _onnx
 from downpour.errors import UsageError
 
 if TYPE_CHECKING:
     from onnx import ModelProto
+    from onnxruntime import InferenceSession
 
 Values = dict[str, Tensor]
 
@@ -40,10 +42,14 @@ class _Stage:
         self._dense = dense
         self.features = features
         self._outputs = list(dict.fromkeys(features.values()))
-        self._proto, self.used = _onnx.extract(whole, self._outputs, _columns(dense))
-        self.names = [value.name for value in self._proto.graph.input]
-        self.reads_rows = bool(_rows_read(dense, self._proto))
-        self._session = _onnx.start_session(self._proto)
+        self.proto, self.used = _onnx.extract(whole, self._outputs, _columns(dense))
+        self.names = [value.name for value in self.proto.graph.input]
+        self.reads_rows = bool(_rows_read(dense, self.proto))
+
+    @cached_property
+    def _session(self) -> "InferenceSession":
+        # The stage gets its last outputs only once all stages are known.
+        return _onnx.start_session(self.proto)
 
     def run(self, values: Values) -> Values:
         """Returns the IDs of each lookup."""
@@ -59,10 +65,10 @@ class _Stage:
     def describe(self) -> dict[str, object]:
         inputs = self._dense.inputs
         weights = [name for name in self.names if name not in inputs]
-        del self._proto.graph.input[len(self.names) - len(weights) :]
+        del self.proto.graph.input[len(self.names) - len(weights) :]
         lengths = {output: inputs[name].value.shape[1] for name, output in self.features.items()}
         return {
-            "template": base64.b64encode(self._proto.SerializeToString()).decode(),
+            "template": base64.b64encode(self.proto.SerializeToString()).decode(),
             "weights": weights,
             "features": [{"name": name, "length": length} for name, length in lengths.items()],
         }
@@ -71,13 +77,18 @@ class _Stage:
 class IdGraph:
     """The part of a converted model that computes the IDs of the inputs in `lookups`.
 
+    Args:
+        network: The part that computes the model's results. It gets further outputs.
+
     Attributes:
         names: The inputs and variables of all stages.
         features: The output that has the IDs of each of `lookups`, and of those that they need.
         complete: The integer arguments that cannot have missing values.
     """
 
-    def __init__(self, dense: _onnx.Dense, whole: "ModelProto", lookups: list[str]) -> None:
+    def __init__(
+        self, dense: _onnx.Dense, whole: "ModelProto", network: "ModelProto", lookups: list[str]
+    ) -> None:
         self._dense = dense
         self._example = {name: tensor.cpu() for name, tensor in dense.example().items()}
         levels = _levels(dense, whole, lookups)
@@ -86,6 +97,7 @@ class IdGraph:
         for level in sorted(set(levels.values())):
             own = {name: output for name, output in self.features.items() if levels[name] == level}
             self._stages.append(_Stage(dense, whole, own))
+        _junctions.expose(whole, [*(stage.proto for stage in self._stages), network], dense.inputs)
         self.names = list(dict.fromkeys(name for stage in self._stages for name in stage.names))
         used = {name for stage in self._stages for name in stage.used}
         arguments = [name for name in _columns(dense) if name in used and dense.derives_schema]

@@ -678,7 +678,6 @@ def convert(dense: Dense, outputs: list[str], aliases: Aliases) -> "ModelProto":
         for dim in value.type.tensor_type.shape.dim:
             if dim.dim_param == symbol:
                 dim.dim_param = "batch"
-    _keep_batched_shapes(proto.graph)
     return proto
 
 
