@@ -246,7 +246,7 @@ impl Leaf {
                 inputs.push(gathered.value.shallow_clone());
             }),
             Rows::Device(rows) if !self.keys.is_empty() => {
-                inputs.push(rows.tensor().shallow_clone())
+                inputs.push(rows.tensor().shallow_clone());
             }
             Rows::Device(_) => {}
         }

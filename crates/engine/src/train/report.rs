@@ -98,7 +98,7 @@ impl fmt::Display for LoopReport {
         write!(f, "reading {reading:.0}%, waiting for servers {waiting:.0}%, ")?;
         match self.device {
             Some(_) => {
-                write!(f, "main thread {computing:.0}%, waiting for the device {device:.0}%")?
+                write!(f, "main thread {computing:.0}%, waiting for the device {device:.0}%")?;
             }
             None => write!(f, "computing {computing:.0}%")?,
         }
