@@ -172,7 +172,7 @@ class Reading:
         labels = self._labels(result.label, batch)
         if batch is None or labels is None:
             return None
-        weights = torch.ones(len(labels)) if batch.weights is None else batch.weights.cpu()
+        weights = torch.ones_like(labels) if batch.weights is None else batch.weights.cpu()
         return _misfit(kind, result.values(), labels, weights)
 
     def store(self) -> None:

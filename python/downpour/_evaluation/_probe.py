@@ -99,7 +99,7 @@ class Recording(TorchDispatchMode):
 
     def _repeat(self, seed: int, scale: float) -> dict[int, Tensor]:
         """Returns the new tensors by the `id` of the recorded ones."""
-        generator = torch.Generator().manual_seed(seed)
+        generator = torch.Generator("cpu").manual_seed(seed)
         tensors: dict[int, Tensor] = {}
         weights: dict[int, Tensor] = {}
 

@@ -45,8 +45,8 @@ def build(
     _outputs.check(outputs)
     _onnx.require_packages()
     aliases = Aliases(model)
-    with evaluating(model):
-        dense = _onnx.Dense(model, example, predict)
+    with evaluating(model) as copies:
+        dense = _onnx.Dense(model, copies, example, predict)
         reading = _outputs.Reading(
             model.native, model.module, dense.schema, outputs, predict is None
         )
@@ -136,7 +136,7 @@ class _Session:
         self.names = [value.name for value in proto.graph.input]
         #: The inputs and variables of this graph and of the ID graph.
         self.used = dict.fromkeys(self.names + (ids.names if ids else []))
-        self._example = {name: tensor.cpu() for name, tensor in dense.example().items()}
+        self._example = dense.example()
         tensors = [source.value for source in dense.inputs.values()] + list(dense.parameters())
         is_half = any(tensor.dtype == torch.float16 for tensor in tensors)
         self._tolerance = 1e-2 if is_half else 1e-3
@@ -157,7 +157,7 @@ class _Session:
     def _agrees(self, values: Values, expected: list[Tensor], tolerance: float) -> bool:
         for actual, tensor in zip(self._run(values), expected, strict=True):
             actual = actual.ravel()
-            wanted = tensor.float().cpu().numpy().ravel()
+            wanted = tensor.float().numpy().ravel()
             limit = tolerance * np.abs(wanted[np.isfinite(wanted)]).max(initial=1e-2)
             if len(actual) != len(wanted) or not np.allclose(actual, wanted, 0, limit, True):
                 return False

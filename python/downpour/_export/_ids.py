@@ -90,7 +90,7 @@ class IdGraph:
         self, dense: _onnx.Dense, whole: "ModelProto", network: "ModelProto", lookups: list[str]
     ) -> None:
         self._dense = dense
-        self._example = {name: tensor.cpu() for name, tensor in dense.example().items()}
+        self._example = dense.example()
         levels = _levels(dense, whole, lookups)
         self.features = _distinct_outputs(dense, whole, list(levels))
         self._stages: list[_Stage] = []

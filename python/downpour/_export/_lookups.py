@@ -37,7 +37,7 @@ class Lookup(NamedTuple):
         """Returns the rows of `ids`, with NaN for those that the example does not have."""
         known, order = self.ids.sort()
         positions = torch.searchsorted(known, ids).clamp(max=len(known) - 1)
-        rows = self.rows.cpu().float()[order[positions]]
+        rows = self.rows.float()[order[positions]]
         return torch.where((known[positions] == ids)[..., None], rows, torch.nan)
 
     def pull(self, ids: Tensor) -> Tensor:

@@ -33,7 +33,7 @@ from downpour._export._diagnosis import Diagnosis, current_line
 from downpour._export._integers import replace_comparisons
 from downpour._export._lengths import Lengths
 from downpour._export._lookups import Lookup, is_padding, result_of
-from downpour._export._modes import Portable, replacing, widen
+from downpour._export._modes import Copies, Portable, as_exported, replacing
 from downpour._training import _exact, _wrappers
 from downpour._training._model import AttachedModel
 from downpour._training._variables import ExactBuffer, Variable
@@ -82,7 +82,7 @@ class _Hidden:
     def to(self, *args: object, **kwargs: object) -> "_Hidden":
         return self
 
-    long = contiguous = cpu = to
+    long = contiguous = cpu = cuda = to
 
     def _refuse(self, *args: object) -> NoReturn:
         raise UsageError(
@@ -149,7 +149,11 @@ class Dense(torch.nn.Module):
     """
 
     def __init__(
-        self, attached: AttachedModel, example: object, predict: Callable[..., object] | None
+        self,
+        attached: AttachedModel,
+        copies: Copies,
+        example: object,
+        predict: Callable[..., object] | None,
     ) -> None:
         super().__init__()
         self.model = _wrappers.unwrapped(attached.module)
@@ -197,7 +201,7 @@ class Dense(torch.nn.Module):
         self._is_fused = False
         self.lengths = Lengths()
         self.diagnosis = Diagnosis()
-        self.portable = Portable(attached.device, self.diagnosis, self.lengths)
+        self.portable = Portable(copies, self.diagnosis, self.lengths)
         self.size = 0
 
     def _run(self, take: _Take, look_up: Callable[..., Tensor]) -> dict[str, Tensor]:
@@ -256,7 +260,7 @@ class Dense(torch.nn.Module):
             if features and self._has_schema:
                 description["features"] = features
             if isinstance(value, Tensor):
-                value = widen(value.detach()).clone(memory_format=torch.contiguous_format)
+                value = as_exported(value.detach()).clone(memory_format=torch.contiguous_format)
             self.inputs[name] = Input(value, description)
             handed.append((name, value))
             if kind == "bags":
@@ -521,9 +525,6 @@ class Dense(torch.nn.Module):
 
     def try_ids(self, values: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
         """Returns the IDs of each computed lookup, or `None` if the model rejects `values`."""
-        if any(source.value.is_cuda for source in self.inputs.values()):
-            # An index that is out of range would make the device unusable for the whole process.
-            return None
         try:
             return self.ids(values)
         except (IndexError, RuntimeError, ValueError, AssertionError):
@@ -532,7 +533,7 @@ class Dense(torch.nn.Module):
     def ids(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Returns the IDs of each computed lookup, given the rows of the others in `values`."""
         results = self._call(values, only_ids=True)
-        return {name: ids.cpu() for name, ids in zip(self.computed, results, strict=True)}
+        return dict(zip(self.computed, results, strict=True))
 
     def _call(self, values: Mapping[str, Tensor], only_ids: bool = False) -> list[Tensor]:
         weights = [
@@ -540,7 +541,7 @@ class Dense(torch.nn.Module):
             for name, variable in self.variables.items()
         ]
         with replacing(weights):
-            tensors = [values[name].to(source.value.device) for name, source in self.inputs.items()]
+            tensors = [values[name] for name in self.inputs]
             return [output.detach() for output in self(tensors, only_ids)]
 
     def forward(self, tensors: list[Tensor], only_ids: bool = False) -> tuple[Tensor, ...]:

@@ -43,7 +43,7 @@ def pack(tensor: Tensor) -> Tensor:
     """Returns the bytes of a sparse or complex tensor, as a flat `int16` tensor on the CPU."""
     parts = [part.cpu().contiguous().flatten().view(torch.uint8) for part in _components(tensor)]
     # A variable cannot be empty, as a sparse tensor can.
-    padding = torch.zeros(2 - sum(map(len, parts)) % 2, dtype=torch.uint8)
+    padding = torch.zeros(2 - sum(map(len, parts)) % 2, dtype=torch.uint8, device="cpu")
     return torch.cat([*parts, padding]).view(torch.int16)
 
 
@@ -58,7 +58,9 @@ def unpack(packed: Tensor, like: Tensor) -> Tensor:
         return parts[0].to(like.device)
     indices, values = parts
     with torch.sparse.check_sparse_tensor_invariants():
-        entries = torch.sparse_coo_tensor(indices, values, like.shape).coalesce()
+        entries = torch.sparse_coo_tensor(
+            indices, values, like.shape, device=values.device
+        ).coalesce()
     has_blocks = like.layout in (torch.sparse_bsr, torch.sparse_bsc)
     blocksize = like.values().shape[1:3] if has_blocks else None
     return entries.to_sparse(layout=like.layout, blocksize=blocksize).to(like.device)

@@ -41,7 +41,7 @@ def _encode(value: object, elements: list[memoryview]) -> object:
         elements.append(flat.view(torch.uint8).numpy().data)
         return ["tensor", [str(tensor.dtype), list(tensor.shape)]]
     if isinstance(value, np.ndarray):
-        return ["array", _encode(torch.tensor(value), elements)]
+        return ["array", _encode(torch.tensor(value, device="cpu"), elements)]
     if isinstance(value, Mapping):
         return ["dict", _encode(list(value.items()), elements)]
     if isinstance(value, list | tuple):

@@ -110,13 +110,13 @@ class Variable:
     def is_assigned(self) -> Tensor:
         """Returns whether a buffer has been set since `mark_as_shared`, without waiting for it."""
         if self._versioned is None or self._snapshot is None:
-            return torch.tensor(False)
+            return torch.tensor(False, device="cpu")
         tensor = self.tensor
         if (
             _torch_private.version(self._versioned) != self.version
             or self._snapshot.shape != tensor.shape
         ):
-            return torch.tensor(True)
+            return torch.tensor(True, device="cpu")
         # `Module.to` replaces the tensor too, by one with the same values.
         return self._snapshot.to(tensor).ne(tensor).any()
 

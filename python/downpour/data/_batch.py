@@ -97,7 +97,7 @@ class Batch:
         pairs = zip(schema.features, columns.weighted, strict=True)
         self._weighted: list[bool] = [feature.weighted or found for feature, found in pairs]
         if weights is None and any(self._weighted):
-            weights = torch.ones(len(values))
+            weights = torch.ones(len(values), device="cpu")
         names = [feature.name for feature in schema.features]
         self.sparse = SparseFeatures(names, values, torch.from_numpy(columns.lengths), weights)
         self.numbers = torch.from_numpy(columns.numbers.reshape(size, len(schema.numbers)))
