@@ -227,6 +227,12 @@ class _Call:
         if self.kernel.name in ("_softmax", "_log_softmax") and args[2]:
             # The CPU lacks the option `half_to_float`.
             args = [args[0].float(), args[1], False]
+        if self.kernel.name in ("native_batch_norm_backward", "native_layer_norm_backward"):
+            # For a layer in half precision, CUDA saves float32 statistics, which the CPU refuses.
+            args = [
+                arg.float() if isinstance(arg, Tensor) and arg.itemsize == 2 else arg
+                for arg in args
+            ]
         return self.kernel.operator(*args, **self.options)
 
     def replay(self, targets, stream: int) -> None:

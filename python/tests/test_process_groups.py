@@ -493,6 +493,22 @@ def skip_faulty_steps(cluster, name, wrapper, mode):
     return changes, scaler.get_scale()
 
 
+def fit_in_float16(cluster, name, wrapper):
+    _, model = scorers(wrapper)
+    job = cluster.job(name, shards=4, consistency="sync")
+    job.optimizer(model, SGD(lr=0.5), torch.optim.Adam(model.parameters(), lr=0.05))
+    data = clicks(64)
+    options = {"batch_size": 4, "epochs": 3, "validation": data, "precision": "float16"}
+    return job.fit(model, data, CLICKS, **options)["best"]["value"], dense_weights(model)
+
+
+@pytest.mark.parametrize("wrapper", DDP_FIRST)
+def test_ranks_fit_in_float16(ranks, name, wrapper):
+    (auc, first), (_, second) = ranks.run(fit_in_float16, name, wrapper)
+    assert auc > 0.95
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+
+
 def scaling_gradient(factor):
     def hook(module, args, rows):
         rows.register_hook(lambda gradient: gradient * factor)

@@ -13,7 +13,6 @@ from torch.amp.autocast_mode import is_autocast_available
 from torch.amp.grad_scaler import GradScaler
 
 from downpour._base import _check
-from downpour._training import _wrappers
 from downpour._training._optimizer import Optimizer
 from downpour.errors import NonFiniteError, UsageError
 
@@ -120,11 +119,6 @@ def _callers_dtype(kind: str) -> torch.dtype:
 
 
 def _require_scalable(module: nn.Module) -> None:
-    if _wrappers.sharded_modules(module):
-        raise UsageError(
-            "float16 needs loss scaling, which cannot combine rows with the gradients of "
-            'fully_shard; pass precision="bfloat16"'
-        )
     for path, parameter in module.named_parameters():
         if parameter.requires_grad and parameter.dtype == torch.float16:
             raise UsageError(

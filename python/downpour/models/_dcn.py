@@ -70,7 +70,8 @@ class DCNv2(nn.Module):
         self.top = nn.Linear(deep_width if stacked else width + deep_width, label_count(schema))
 
     def forward(self, batch: Batch) -> Tensor:
-        inputs = torch.cat([self.tables(batch.sparse).values(), numbers(self.schema, batch)], 1)
+        rows = self.tables(batch.sparse).values()
+        inputs = torch.cat([rows, numbers(self.schema, batch).to(rows.dtype)], 1)
         crossed = inputs  # [batch, width]
         for layer in self.cross:
             crossed = inputs * layer(crossed) + crossed

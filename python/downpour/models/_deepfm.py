@@ -73,8 +73,8 @@ class DeepFM(nn.Module):
         )
 
     def forward(self, batch: Batch) -> Tensor:
-        dense = numbers(self.schema, batch)
         rows: Tensor = self.tables(batch.sparse).values().unflatten(1, (-1, 1 + self.dim))
+        dense = numbers(self.schema, batch).to(rows.dtype)
         linear = rows[..., 0].sum(1)
         if self.schema.numbers:
             linear = linear + (dense * self.number_weights).sum(1)

@@ -113,7 +113,8 @@ class DIN(nn.Module):
 
     def forward(self, batch: Batch) -> Tensor:
         pooled = self.tables(batch.sparse)
-        inputs = [pooled.values(), numbers(self.schema, batch)]
+        rows = pooled.values()
+        inputs = [rows, numbers(self.schema, batch).to(rows.dtype)]
         for index, (history, candidate) in enumerate(self.histories.items()):
             keys = self.sequences[index](batch[history])  # [batch, max_len, dim]
             query = pooled[candidate].unsqueeze(1).expand_as(keys)

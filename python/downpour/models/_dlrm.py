@@ -69,8 +69,11 @@ class DLRM(nn.Module):
         self.top = mlp(width, hidden, label_count(schema), dropout, batch_norm=batch_norm)
 
     def forward(self, batch: Batch) -> Tensor:
-        dense = [] if self.bottom is None else [self.bottom(numbers(self.schema, batch))]
-        vectors = torch.cat([*dense, self.tables(batch.sparse).values()], 1)
+        rows = self.tables(batch.sparse).values()
+        dense = []
+        if self.bottom is not None:
+            dense.append(self.bottom(numbers(self.schema, batch).to(rows.dtype)))
+        vectors = torch.cat([*dense, rows], 1)
         vectors = vectors.unflatten(1, (-1, self.dim))  # [batch, count, dim]
         products = (vectors @ vectors.transpose(1, 2)).flatten(1)  # [batch, count * count]
         return like_labels(self.top(torch.cat([*dense, products.index_select(1, self.pairs)], 1)))

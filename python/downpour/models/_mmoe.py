@@ -64,7 +64,8 @@ class MMoE(nn.Module):
         self.towers = nn.ModuleList(mlp(hidden[-1], tower, 1, dropout) for _ in tasks)
 
     def forward(self, batch: Batch) -> Tensor:
-        inputs = torch.cat([self.tables(batch.sparse).values(), numbers(self.schema, batch)], 1)
+        rows = self.tables(batch.sparse).values()
+        inputs = torch.cat([rows, numbers(self.schema, batch).to(rows.dtype)], 1)
         experts = torch.stack([expert(inputs) for expert in self.experts], 1)
         results = []
         for gate, tower in zip(self.gates, self.towers, strict=True):
