@@ -121,6 +121,7 @@ nav:
       - Rules of online learning: reference/online-learning.md
       - Rules of process groups: reference/process-groups.md
       - Rules of the launchers: reference/launchers.md
+      - Rules of GPUs: reference/gpus.md
       - Rules of exports and scoring: reference/scoring.md
       - Rules of the model server: reference/serving.md
       - Command line: reference/cli.md

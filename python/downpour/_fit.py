@@ -97,6 +97,7 @@ def fit(
     if has_moved:
         # An optimizer of PyTorch moves the state that it loads to the devices of its parameters.
         optimizer.load_state_dict(optimizer.state_dict())
+        model.check_gpu()
     device = model.device if device is None else device
     casting = Precision(dtype, module, device)
     run = Run(model, casting)

@@ -257,6 +257,7 @@ class Job:
         optimizer = Optimizer(attached, sparse, dense, groups, skip)
         attached.optimizer = optimizer
         attached.dense_source = dense
+        attached.check_gpu()
         return optimizer
 
     def fit(

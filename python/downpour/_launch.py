@@ -33,6 +33,8 @@ _WORKER_STOP_S = 15
 NODE_STOP_S = 120
 #: The variable that keeps a restarted worker from starting its job fresh again.
 RESTARTED = {"DOWNPOUR_RESTARTED": "1"}
+#: The variable that tells a worker that it sees only the GPUs that were reserved for it.
+OWN_GPUS = {"DOWNPOUR_OWN_GPUS": "1"}
 
 
 class Call:
@@ -122,6 +124,8 @@ class Supervisor:
         self, call: Call, worker: int, environment: Mapping[str, str], hosts: Sequence[str] = ()
     ) -> Outcome:
         """Returns when the worker has ended. `hosts` has those of all workers. Call it once."""
+        neighbors = [other for other, host in enumerate(hosts) if host == hosts[worker]]
+        neighbors = neighbors or [worker]
         environment = {
             **os.environ,
             **environment,
@@ -129,6 +133,8 @@ class Supervisor:
             "DOWNPOUR_REPLICAS": call.replicas,
             "DOWNPOUR_WORKER": str(worker),
             "DOWNPOUR_WORKERS": str(call.workers),
+            "DOWNPOUR_LOCAL_WORKER": str(neighbors.index(worker)),
+            "DOWNPOUR_LOCAL_WORKERS": str(len(neighbors)),
             "MKL_NUM_THREADS": str(call.threads),
             "OMP_NUM_THREADS": str(call.threads),
             # This includes the modules that the launcher has shipped to its tasks.
@@ -223,6 +229,8 @@ def main(source: int, sink: int, lifeline: int | None = None) -> None:
     """Runs the call in `source` in a worker process, and writes its outcome to `sink`."""
     if lifeline is not None:
         _end_with_supervisor(lifeline, _WORKER_STOP_S)
+    # The cores that Spark and Ray reserve show in no affinity or quota. A server may use more.
+    os.environ.setdefault("DOWNPOUR_CORES", os.environ["OMP_NUM_THREADS"])
     dumps: Callable[[object], bytes] = pickle.dumps
     with open(source, "rb") as call, open(sink, "wb") as file:
         # A restarted worker gets the files of its predecessor.

@@ -1,5 +1,7 @@
 """Runs workers under Ray actors (docs/guides/launchers.md)."""
 
+import logging
+import math
 import os
 import socket
 from collections import Counter
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
 
 __all__ = ["run"]
 
+_log = logging.getLogger("downpour")
+
 _Result = TypeVar("_Result")
 
 _PLACEMENT_TIMEOUT_S = 60
@@ -31,7 +35,7 @@ def run(
     coordinators: str | Sequence[str] | None = None,
     threads: int | None = None,
     restarts: int = 3,
-    gpus: float = 0,
+    gpus: float | None = None,
 ) -> list[_Result | None]:
     """Calls `function(*args)` once per worker on Ray's nodes, and returns the results.
 
@@ -48,7 +52,8 @@ def run(
         threads: PyTorch's threads per worker, and the CPUs that Ray reserves for it. Default: 1.
         restarts: How often each worker is restarted after a signal has killed it, and how often
             its actor is restarted, for example after the loss of a node.
-        gpus: The GPUs that Ray reserves for each worker.
+        gpus: The GPUs that Ray reserves for each worker. Default: one, if Ray has any. With more
+            workers than GPUs, they share those, and a warning says so.
 
     Returns:
         The results in the order of the workers, with `None` for a worker that was evicted.
@@ -65,9 +70,12 @@ def run(
 
     threads = 1 if threads is None else threads
     call = _launch.Call(cloudpickle.dumps, function, args, workers, coordinators, threads, restarts)
-    gpus = _check.number("gpus", gpus, 0)
+    gpus = None if gpus is None else _check.number("gpus", gpus, 0)
     if not ray.is_initialized():
         ray.init()
+    if gpus is None:
+        gpus = _share_of_gpus(call.workers, ray.cluster_resources().get("GPU", 0))
+    environment = _launch.OWN_GPUS if gpus else {}
     names = [node["NodeManagerHostname"] for node in ray.nodes() if node["Alive"]]
     with call.cluster(is_local=names == [socket.gethostname()]), ExitStack() as cleanup:
         group = _reserve(call.workers, {"CPU": call.threads, "GPU": gpus}, cleanup)
@@ -82,11 +90,12 @@ def run(
         running: dict[ObjectRef, ActorHandle] = {}
         cleanup.callback(_stop, running)
         places = _places(group)
+        hosts = [host for _, host in places]
         shared = ray.put(call)
         for worker, (bundle, _) in enumerate(places):
             strategy = PlacementGroupSchedulingStrategy(group, bundle)
             actor = supervisor.options(scheduling_strategy=strategy).remote()
-            running[actor.run.remote(shared, worker, {}, [host for _, host in places])] = actor
+            running[actor.run.remote(shared, worker, environment, hosts)] = actor
         outcomes = []
         while running:
             [done], _ = ray.wait(list(running))
@@ -97,6 +106,23 @@ def run(
                 outcome.raise_failure()
             outcomes.append(outcome)
     return _launch.results(sorted(outcomes))
+
+
+def _share_of_gpus(workers: int, total: float) -> float:
+    """Returns the GPUs of each worker, if Ray has `total` of them."""
+    if total < 1:
+        return 0
+    sharers = math.ceil(workers / int(total))
+    if sharers > 1:
+        _log.warning(
+            "workers is %d, but Ray has only %d GPUs, so up to %d workers share one and its "
+            "memory; ask for fewer, or pass gpus=0 to train on CPUs",
+            workers,
+            total,
+            sharers,
+        )
+    # Ray counts in units of 0.0001, and a part that is rounded up would not fit.
+    return 10_000 // sharers / 10_000
 
 
 class _Actor(_launch.Supervisor):

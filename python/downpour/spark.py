@@ -98,7 +98,9 @@ def _task(call: _launch.Call, _: object) -> Iterator[_launch.Outcome]:
 
     task = BarrierTaskContext.get()
     gpus = task.resources().get("gpu")
-    environment = {"CUDA_VISIBLE_DEVICES": ",".join(gpus.addresses)} if gpus else {}
+    environment = {}
+    if gpus:
+        environment = {"CUDA_VISIBLE_DEVICES": ",".join(gpus.addresses), **_launch.OWN_GPUS}
     hosts = [info.address.rpartition(":")[0] for info in task.getTaskInfos()]
     outcome = _launch.Supervisor().run(call, task.partitionId(), environment, hosts)
     # The nodes of a run's own cluster stop each other.

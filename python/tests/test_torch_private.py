@@ -348,3 +348,11 @@ def test_guard_has_the_line_of_its_branch():
         return square
 
     trace(forward, torch.ones(4))
+
+
+@pytest.mark.cuda
+def test_cuda_reports_its_start_and_its_contexts():
+    used = torch.ones(1, device="cuda").device.index
+    calls = []
+    _torch_private.when_cuda_starts(lambda: calls.append(_torch_private.has_used_gpu(used)))
+    assert calls == [True]

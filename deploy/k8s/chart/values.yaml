@@ -43,6 +43,8 @@ workers:
   # The image that contains the script.
   image: ""
   count: 2
+  # Gives each worker an NVIDIA GPU of its own, and lets it run on nodes that are tainted for those.
+  gpu: false
   resources:
     requests:
       cpu: 1

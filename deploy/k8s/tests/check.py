@@ -122,11 +122,25 @@ def check_chart():
                 yield f"{name}: start the name with that of the release"
             if any(matches(selector, pod.labels) for selector in selectors_in(item) for pod in strangers):
                 yield f"{name} selects pods of another release; add the instance label to its selector"
+        yield from check_gpus(objects, 1 if release == "ads" else 0)
         claims = {item["metadata"]["name"] for item in objects.of("PersistentVolumeClaim")}
         for pod in objects.pods():
             for volume in pod.spec["volumes"]:
                 if "persistentVolumeClaim" in volume and volume["persistentVolumeClaim"]["claimName"] not in claims:
                     yield f"{pod.name}: the release has no claim for the volume {volume['name']}"
+
+
+def check_gpus(objects, expected):
+    for pod in objects.pods():
+        if pod.labels["app.kubernetes.io/component"] != "worker":
+            continue
+        (container,) = pod.spec["containers"]
+        if container["resources"]["limits"].get("nvidia.com/gpu", 0) != expected:
+            yield f"{pod.name} must have {expected} GPUs"
+        if any(item["key"] == "nvidia.com/gpu" for item in pod.spec.get("tolerations", ())) != bool(expected):
+            yield f"{pod.name} must tolerate the nodes with GPUs exactly if it has one"
+        if (environment(container, objects).get("NVIDIA_VISIBLE_DEVICES") == "void") == bool(expected):
+            yield f"{pod.name} must see a GPU exactly if it has one"
 
 
 def selectors_in(value):

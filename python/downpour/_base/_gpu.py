@@ -2,8 +2,36 @@
 
 import torch
 
-from downpour._base import _device
+from downpour import _native
+from downpour._base import _device, _torch_private
 from downpour.errors import UsageError
+
+
+def select_own() -> None:
+    """Makes "cuda" stand for this worker's GPU, unless the program has already used one."""
+
+    def select() -> None:
+        own, _ = _native.own_gpu(torch.cuda.device_count())
+        if own != 0 and torch.cuda.current_device() == 0 and not _torch_private.has_used_gpu(0):
+            torch.cuda.set_device(own)
+
+    _torch_private.when_cuda_starts(select)
+
+
+def warning(device: torch.device) -> str | None:
+    """Returns a warning if a model on `device` shares its GPU with that of another worker."""
+    if device.type != "cuda":
+        return None
+    own, sharing = _native.own_gpu(torch.cuda.device_count())
+    if device.index == own:
+        return sharing
+    # Any other GPU is the program's choice.
+    if device.index != 0:
+        return None
+    return (
+        f"the model is on cuda:0, which is the first worker's GPU, and not on cuda:{own}: move it "
+        'to "cuda" without an index, after `import downpour.nn`'
+    )
 
 
 def resolve(device: torch.device | str | int) -> torch.device:

@@ -224,6 +224,19 @@ def note_overflow() -> None:
             return
 
 
+def when_cuda_starts(callback: Callable[[], None]) -> None:
+    """Runs a callback before the first use of a GPU, or at once if CUDA has started.
+
+    Any public way would start CUDA, also in a program that never uses it or that forks later.
+    """
+    torch.cuda._lazy_call(callback)  # type: ignore[no-untyped-call]
+
+
+def has_used_gpu(index: int) -> bool:
+    """Returns whether this process has a context on a GPU. No public call asks for that."""
+    return torch._C._cuda_hasPrimaryContext(index)
+
+
 def disable_autocast(program: torch.export.ExportedProgram) -> None:
     """Turns off the autocast blocks of a traced model, which no outer context can do."""
     for module in program.graph_module.modules():

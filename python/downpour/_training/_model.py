@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from downpour import _native
-from downpour._base import _check, _torch_private
+from downpour._base import _check, _gpu, _torch_private
 from downpour._base._device import floats
 from downpour._base._environment import group_size
 from downpour._training import _network, _wrappers
@@ -198,6 +198,11 @@ class AttachedModel:
         if self.loader_device is not None and len(set(devices)) > 1:
             return self.loader_device
         return self.embeddings[0].rows_device if self.embeddings else devices[0]
+
+    def check_gpu(self) -> None:
+        """Warns if another worker has the same GPU."""
+        if (warning := _gpu.warning(self.device)) is not None:
+            self.native.warn(warning)
 
     def _find_tables(self) -> None:
         for module in self.embeddings:

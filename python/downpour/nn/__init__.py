@@ -23,7 +23,7 @@ from numpy.typing import ArrayLike
 from torch import Tensor
 from torch.types import Device
 
-from downpour._base import _check
+from downpour._base import _check, _gpu
 from downpour.data._batch import SparseFeatures
 from downpour.data._keys import Ids, checked_rows, flatten, is_nested, is_transposed, to_keys
 from downpour.data._schema import Schema, SchemaSource
@@ -45,6 +45,9 @@ __all__ = [
     "ItemSet",
     "KeyedTensor",
 ]
+
+# A program may move its model to "cuda" before it connects.
+_gpu.select_own()
 
 
 _Module = TypeVar("_Module", bound="_SingleTable")
@@ -261,7 +264,7 @@ class Embedding(_SingleTable):
         if self.padding_idx is None or not self.has_padding_row or not output.requires_grad:
             return output
         padding = to_keys(self.padding_idx, self.name, "padding_idx")
-        is_padding = torch.as_tensor(to_keys(input, self.name, "input") == padding)
+        is_padding = torch.as_tensor(to_keys(input, self.name, "input") == padding, device="cpu")
         return torch.where(is_padding.to(output.device)[..., None], output.detach(), output)
 
 

@@ -12,14 +12,10 @@ workers:
   image: registry.example/train:1
   command: [python, train.py]
   count: 4
+  gpu: true
   resources:
     requests:
       cpu: 4
       memory: 16Gi
     limits:
       memory: 16Gi
-      nvidia.com/gpu: 1
-  tolerations:
-    - key: nvidia.com/gpu
-      operator: Exists
-      effect: NoSchedule

@@ -1,4 +1,12 @@
 {{- define "downpour.workerJob" -}}
+{{- $workers := deepCopy .Values.workers }}
+{{- $limits := $workers.resources.limits | default dict }}
+{{- if $workers.gpu }}
+{{- $limits = merge $limits (dict "nvidia.com/gpu" 1) }}
+{{- $_ := set $workers.resources "limits" $limits }}
+{{- $toleration := dict "key" "nvidia.com/gpu" "operator" "Exists" "effect" "NoSchedule" }}
+{{- $_ = set $workers "tolerations" (append ($workers.tolerations | default .Values.tolerations | default list) $toleration) }}
+{{- end -}}
 spec:
   completionMode: Indexed
   completions: {{ .Values.workers.count }}
@@ -28,7 +36,7 @@ spec:
       automountServiceAccountToken: false
       restartPolicy: Never
       terminationGracePeriodSeconds: 60
-      {{- include "downpour.pod" (list . .Values.workers) | nindent 6 }}
+      {{- include "downpour.pod" (list . $workers) | nindent 6 }}
       containers:
         - name: worker
           image: {{ required "workers.image is empty; set it to the image with your script" .Values.workers.image }}
@@ -41,9 +49,16 @@ spec:
               value: "1"
             - name: DOWNPOUR_REPLICAS
               value: {{ min 2 .Values.server.initialCount | quote }}
-            # PyTorch would otherwise use every core of the node.
-            - name: OMP_NUM_THREADS
-              value: {{ include "downpour.threads" .Values.workers.resources.requests.cpu | quote }}
+            # PyTorch and Downpour would otherwise use every core of the node.
+            {{- range list "OMP_NUM_THREADS" "DOWNPOUR_CORES" }}
+            - name: {{ . }}
+              value: {{ include "downpour.threads" $workers.resources.requests.cpu | quote }}
+            {{- end }}
+            {{- if not (keys $limits | join " " | contains "nvidia.com/") }}
+            # A CUDA image would otherwise see all GPUs of the node, which belong to other pods.
+            - name: NVIDIA_VISIBLE_DEVICES
+              value: void
+            {{- end }}
           envFrom:
             - configMapRef:
                 name: {{ .Release.Name }}-environment
@@ -52,7 +67,7 @@ spec:
                 name: {{ .Release.Name }}-store-worker
                 optional: true
           resources:
-            {{- toYaml .Values.workers.resources | nindent 12 }}
+            {{- toYaml $workers.resources | nindent 12 }}
           {{- include "downpour.containerSecurity" . | nindent 10 }}
           volumeMounts:
             - name: tls
