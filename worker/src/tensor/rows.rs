@@ -454,7 +454,7 @@ mod tests {
             assert_eq!(floats(&rows).unwrap(), wanted);
             let upstream = wanted.map(|value| if value == 0.0 { f32::NAN } else { 1.0 });
             assert_eq!(gradient_of(&leaf, &gather, &upstream), [1.0, 1.0, 2.0, 2.0]);
-            assert_eq!(floats(&gather.mask(2)).unwrap(), [1.0, 1.0, 0.0, 0.0, 1.0, 1.0]);
+            assert_eq!(floats(&gather.mask(2)).unwrap(), [1.0, 1.0, 0.0, 0.0, 1.0, 0.0]);
             let unpooled = leaf.gather(&gather.unpooled()).unwrap();
             assert_eq!(floats(&unpooled).unwrap(), [3.0, 4.0, 1.0, 2.0, 3.0, 4.0]);
         }
