@@ -4,7 +4,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Any, TypedDict
@@ -18,6 +18,7 @@ from downpour import _export
 from downpour._base import _check, _gpu, _torch_private
 from downpour._evaluation import _outputs
 from downpour._training import _precision, _wrappers
+from downpour._training._compiled import CompiledLoss, CompileSource, Method
 from downpour._training._groups import DenseSource
 from downpour._training._label_check import LabelCheck
 from downpour._training._loader import Loader, Validation
@@ -72,6 +73,7 @@ def fit(
     dense: DenseSource | None,
     precision: PrecisionSource,
     device: torch.device | str | int | None,
+    compile: CompileSource,
     options: dict[str, object],
 ) -> History:
     for name in options.keys() & {"groups", "lr", "optimizer", "sparse"}:
@@ -88,6 +90,7 @@ def fit(
     # The data is read more than once, which the result of `Path.glob` does not allow.
     data = list(data) if isinstance(data, Iterator) else as_stream(data) or data
     dtype = _precision.parse(precision)
+    compilation = Method.parse(compile, module)
     device = None if device is None else _gpu.resolve(device)
     optimizer = _own_optimizer(worker.model, module, dense)
     has_moved = device is not None and _move(module, device)
@@ -119,9 +122,17 @@ def fit(
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:
         module.train()
-    check = LabelCheck(module, loss) if loss is not None and loader.schema.labels else None
     loss = loss or SchemaLoss(module, model, loader.schema, outputs, isinstance(data, Stream))
-    with closing(iter(loader)) as read, check.watching() if check else nullcontext():
+    with ExitStack() as cleanup:
+        if compilation is not None:
+            size = loader.options.train_options.batch_size
+            compiled = CompiledLoss(loss, compilation, model, size, device, casting.scaled)
+            loss = cleanup.enter_context(closing(compiled))
+        check = None
+        if loader.schema.labels and not loader.options.has_schema_loss:
+            check = LabelCheck(module, loss)
+            cleanup.enter_context(check.watching())
+        read = cleanup.enter_context(closing(iter(loader)))
         batches = _export.storing_network(worker, read) if isinstance(data, Stream) else read
         history = run.train(loader, batches, optimizer, check or loss)
     for warning in filter(None, [casting.warning(), check.warning() if check else None]):
@@ -198,6 +209,8 @@ class Run:
         loss_of: Callable[[Batch], Tensor],
     ) -> History:
         def compute(batch: Batch) -> Tensor:
+            if loader.options.has_schema_loss:
+                _check_labels(loader.schema, batch)
             optimizer.zero_grad()
             with self._precision.autocast():
                 loss = loss_of(batch)
@@ -289,10 +302,9 @@ class SchemaLoss:
         self._kinds: list[str] = []
 
     def __call__(self, batch: Batch) -> Tensor:
-        self._check_labels(batch)
         results = self._run(batch) if self._kinds else self._run_first(batch)
         # On a GPU, autocast refuses the cross-entropy of probabilities.
-        with _precision.without_autocast(results.device):
+        with torch.autocast(results.device.type, enabled=False):
             return self._mean_loss(batch, results)
 
     def _mean_loss(self, batch: Batch, results: Tensor) -> Tensor:
@@ -352,17 +364,18 @@ class SchemaLoss:
             losses = F.binary_cross_entropy(results, positive / total, reduction="none")
         return factor * total * losses
 
-    def _check_labels(self, batch: Batch) -> None:
-        for name, labels in batch.host_labels.items():
-            objective = self._schema.objectives.get(name)
-            if objective == "regression":
-                continue
-            is_invalid = (labels < 0) | (labels > 1)
-            if objective is None:
-                is_invalid |= (labels > 0) & (labels < 1)
-            if np.any(is_invalid):
-                raise DataError(
-                    f"label {name!r} has values other than 0 and 1; in the schema, set `objective "
-                    '= "regression"` or a `threshold`, or `objective = "binary"` for values from 0 '
-                    "to 1"
-                )
+
+def _check_labels(schema: Schema, batch: Batch) -> None:
+    for name, labels in batch.host_labels.items():
+        objective = schema.objectives.get(name)
+        if objective == "regression":
+            continue
+        is_invalid = (labels < 0) | (labels > 1)
+        if objective is None:
+            is_invalid |= (labels > 0) & (labels < 1)
+        if np.any(is_invalid):
+            raise DataError(
+                f"label {name!r} has values other than 0 and 1; in the schema, set `objective "
+                '= "regression"` or a `threshold`, or `objective = "binary"` for values from 0 '
+                "to 1"
+            )

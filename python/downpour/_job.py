@@ -14,6 +14,7 @@ from downpour._base import _check, _gpu
 from downpour._base._signals import is_failure
 from downpour._evaluation import _evaluate, _retrieval
 from downpour._evaluation._progressive import ProgressiveValidation
+from downpour._training._compiled import CompileSource
 from downpour._training._groups import DenseSource, RuleSource, is_for_workers
 from downpour._training._loader import (
     Loader,
@@ -272,6 +273,7 @@ class Job:
         dense: DenseSource | None = None,
         precision: PrecisionSource = None,
         device: torch.device | str | int | None = None,
+        compile: CompileSource = False,
         **options: object,
     ) -> _fit.History:
         """Trains a model with the plain loop over `loader` (docs/guides/models.md).
@@ -302,6 +304,10 @@ class Job:
             device: Where to move the model and its batches. "cuda" is this worker's own GPU, and
                 "auto" is that GPU if there is one, and otherwise the CPU. Default: where the model
                 is (docs/guides/gpus.md).
+            compile: `True` compiles the model and the loss into one graph, and on a GPU replays
+                their forward and backward passes as one CUDA graph. "cudagraphs" does only the
+                latter, and another backend of `torch.compile` only the former. A model that allows
+                no single graph gets a `RuntimeWarning` (docs/reference/gpus.md#compiled-steps).
             **options: Arguments of `loader`, such as `epochs` and `batch_size`.
 
         Returns:
@@ -334,6 +340,7 @@ class Job:
             dense,
             precision,
             device,
+            compile,
             options,
         )
 

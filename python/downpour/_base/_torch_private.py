@@ -16,6 +16,7 @@ import sys
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 import torch
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 __all__ = ["Operator", "TorchDispatchMode", "pytree"]
 
 _Tensor = TypeVar("_Tensor", bound=Tensor)
+_Function = TypeVar("_Function", bound=Callable[..., object])
+_Hooks = dict[int, Callable[..., object]]
 
 #: pyproject.toml declares the same version, but pip enforces it only with an extra.
 OLDEST = "2.10"
@@ -125,6 +128,48 @@ def uncompiled_path(path: str) -> str:
     return path.replace("_orig_mod.", "")
 
 
+def compiled_like(module: nn.Module, function: _Function) -> _Function:
+    """Compiles a function as `module` was, if it was. Its wrapper has no accessor for that."""
+    if uncompiled(module) is module:
+        return function
+    compiled: _Function = module.dynamo_ctx(function)  # type: ignore[operator]
+    return compiled
+
+
+def find_backend(backend: str | _Function) -> _Function:
+    """Returns the function for a backend of `torch.compile`, which only lists their names."""
+    found: _Function = torch._dynamo.lookup_backend(backend)  # type: ignore[arg-type, assignment]
+    return found
+
+
+def noticing_new_hooks(compiled: _Function) -> _Function:
+    """Makes a compiled function run the hooks that are added later, which it ignores by default."""
+    noticing: _Function = torch._dynamo.config.patch(skip_nnmodule_hook_guards=False)(compiled)
+    return noticing
+
+
+def compile_failure(error: Exception) -> str:
+    """Says briefly why a function could not be compiled. PyTorch's message fills a screen."""
+    if isinstance(error, torch._dynamo.exc.FailOnRecompileLimitHit):
+        return (
+            "the model depends on a Python value or a shape that keeps changing, which "
+            "TORCH_LOGS=recompiles shows"
+        )
+    summary = str(error).strip().partition("\n")[0]
+    frames = getattr(error, "real_stack", None) or []
+    own = (str(Path(torch.__file__).parent), str(Path(__file__).parents[1] / "_"))
+    for frame in reversed(frames):
+        if not frame.filename.startswith(own) and "downpour/nn/" not in frame.filename:
+            line = f"{Path(frame.filename).name}:{frame.lineno}"
+            return f"torch.compile cannot make one graph of {line} ({summary})"
+    return f"torch.compile has failed ({summary})"
+
+
+def multiply_each(tensors: Sequence[Tensor], factor: Tensor) -> Sequence[Tensor]:
+    """Multiplies in one kernel. PyTorch documents this under its private name."""
+    return torch._foreach_mul(list(tensors), factor)
+
+
 def is_batch_norm(module: nn.Module) -> bool:
     """The batch norms, including those of other libraries, share only a private base class."""
     return isinstance(module, nn.modules.batchnorm._BatchNorm)
@@ -146,6 +191,11 @@ def has_hooks(module: nn.Module) -> bool:
     """Returns whether a pass runs hooks of the module or its parameters. PyTorch lists none."""
     hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks)
     return any(hooks) or any(parameter._backward_hooks for parameter in module.parameters())
+
+
+def forward_hooks(module: nn.Module) -> tuple[_Hooks, _Hooks]:
+    """Returns the hooks before and after a forward pass. Their handles cannot replace them."""
+    return module._forward_pre_hooks, module._forward_hooks
 
 
 def remove_hooks(module: nn.Module, functions: Collection[Callable[..., object]]) -> None:

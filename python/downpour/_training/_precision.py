@@ -42,11 +42,6 @@ def _autocast(dtypes: Mapping[str, torch.dtype]) -> Iterator[None]:
         yield
 
 
-def without_autocast(device: torch.device) -> AbstractContextManager[None]:
-    """Lets the operations on a device keep the dtypes of their inputs during a `with` block."""
-    return _autocast({device.type: torch.float32} if is_autocast_available(device.type) else {})
-
-
 class Precision:
     """How the steps of one run compute.
 

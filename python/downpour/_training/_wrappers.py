@@ -146,10 +146,11 @@ def synchronizing(
 ) -> Callable[[_Argument], Tensor]:
     """Runs a method of the unwrapped model in place of its `forward`.
 
-    `DistributedDataParallel` averages only the gradients of passes that it has seen.
+    `DistributedDataParallel` averages only the gradients of passes that it has seen, and
+    `torch.compile` compiles only those.
     """
     if replicator(model) is None:
-        return method
+        return _torch_private.compiled_like(model, method)
 
     def call(argument: _Argument) -> Tensor:
         with ExitStack() as redirection:

@@ -251,7 +251,6 @@ class Embedding(_SingleTable):
     def has_padding_row(self) -> bool:
         return self.padding_idx is not None and self.padding_key is None
 
-    @torch.compiler.disable
     @interceptable
     def forward(self, input: Ids) -> Tensor:
         found = self.find(input)
@@ -319,7 +318,6 @@ class EmbeddingBag(_SingleTable):
         self.mode = _check.choice("mode", mode, ("sum", "mean", "max"))
         self.include_last_offset = include_last_offset
 
-    @torch.compiler.disable
     @interceptable
     def forward(
         self, input: Ids, offsets: ArrayLike | None = None, per_sample_weights: Tensor | None = None
@@ -525,7 +523,6 @@ class EmbeddingBagCollection(EmbeddingModule):
             for group in self._groups.values()
         ]
 
-    @torch.compiler.disable
     @interceptable
     def forward(self, features: JaggedFeatures) -> KeyedTensor:
         # A batch in which all maps are empty has no weights.

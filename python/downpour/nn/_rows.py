@@ -25,6 +25,7 @@ from downpour.errors import UsageError
 from downpour.init import Initializer, Normal
 from downpour.nn import _gradient, _stamp
 from downpour.nn._batch_rows import Request
+from downpour.nn._interception import Handler
 from downpour.nn._stamp import Stamp
 
 _Module = TypeVar("_Module", bound="EmbeddingModule")
@@ -346,6 +347,7 @@ class EmbeddingModule(nn.Module):
         #: The tables, by the name of their parameter.
         self.definitions = dict(zip(names, tables, strict=True))
         self.row_source: RowSource | None = None
+        self.lookup_handler: Handler | None = None
         #: Whether a write to the parameters must be noticed, because it would have no effect.
         self._is_watched = True
         self.initial_rows: InitialRows | None = None

@@ -1,0 +1,378 @@
+"""A step of `job.fit(compile=...)` gives the result of an eager one, a warning or an error."""
+
+import copy
+import itertools
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import devices
+import numpy as np
+import pyarrow as pa
+import pytest
+import torch
+import torch.nn.functional as F
+from support import DEVICE
+from torch import nn
+
+import downpour
+from downpour import models
+from downpour.optim import SGD, Adagrad
+
+pytestmark = pytest.mark.filterwarnings("error:compile")
+
+IS_CUDA = torch.device(DEVICE).type == "cuda"
+#: The cheapest way to trace a step, which on a GPU also captures it.
+COMPILE = "cudagraphs" if IS_CUDA else "eager"
+BATCH = 32
+#: Seven full batches and a short one.
+ROWS = 7 * BATCH + 9
+DIM = 4
+SEEN = {"column": "seen", "table": "item", "pool": "padded", "max_len": 5}
+SCHEMA = {
+    "dim": DIM,
+    "key": [{"columns": ["user", "item"]}, {"column": "tags", "pool": "mean"}, SEEN],
+    "number": [{"column": "price"}],
+    "label": [{"column": "click"}],
+    "weight": "weight",
+}
+
+_names = itertools.count()
+
+
+def clicks():
+    """Some items are missing, and the lists become longer with every batch."""
+    random = np.random.default_rng(0)
+    item = random.integers(1, 40, ROWS)
+    longest = 2 + np.arange(ROWS) // BATCH
+    return pa.table(
+        {
+            "user": random.integers(1, 90, ROWS),
+            "item": pa.array(item, mask=(np.arange(ROWS) > 4 * BATCH) & (item < 5)),
+            "tags": [random.integers(1, 30, random.integers(size)).tolist() for size in longest],
+            "seen": [random.integers(1, 40, random.integers(size)).tolist() for size in longest],
+            "price": random.random(ROWS),
+            "weight": 0.5 + random.random(ROWS),
+            "click": item % 2,
+        }
+    )
+
+
+class Net(nn.Module):
+    """The README's form. `extra` adds a term of the test's own to the logits."""
+
+    def __init__(self, extra=None):
+        super().__init__()
+        self.tables = downpour.nn.EmbeddingBagCollection.from_schema(SCHEMA)
+        self.items = downpour.nn.Embedding("item", DIM)
+        self.mlp = nn.Sequential(nn.Linear(3 * DIM + 1, 8), nn.Tanh(), nn.Linear(8, 1))
+        self.extra = extra
+        self.factor = 1.0
+
+    def forward(self, batch):
+        inputs = torch.cat([self.tables(batch.sparse).values(), batch.numbers], 1)
+        logits = self.factor * self.mlp(inputs)[:, 0]
+        return logits if self.extra is None else logits + self.extra(self, batch)
+
+
+class Outcome(NamedTuple):
+    losses: list
+    state: dict
+    rows: dict
+    history: dict
+
+
+def fit(cluster, model, device, prepare=None, dense=None, loss=None, **options):
+    """Trains a copy of the model. `prepare(model, step)` runs after each step."""
+    model = copy.deepcopy(model).to(device)
+    losses = []
+
+    def after_step(optimizer, args, kwargs):
+        losses.append(kwargs["loss"].detach())
+        if prepare is not None:
+            prepare(model, len(losses))
+
+    with cluster.job(f"compiled-{next(_names)}", shards=2) as job:
+        optimizer = job.optimizer(model, Adagrad(0.1), dense(model) if dense else SGD(0.3))
+        optimizer.register_step_post_hook(after_step)
+        options = {"batch_size": BATCH, "shuffle": False, "pipeline_depth": 1, **options}
+        loss_of = loss and (lambda batch: loss(model, batch))
+        history = job.fit(model, clicks(), SCHEMA, loss=loss_of, **options)
+        rows = {}
+        for name in ("user", "item", "tags"):
+            keys, values = job.table(name).to_numpy()
+            rows[name] = (np.sort(keys), values[keys.argsort()])
+        tensors = [*model.named_parameters(), *model.named_buffers()]
+        state = {name: tensor.detach().cpu() for name, tensor in tensors}
+    cluster.delete_job(job.name)
+    return Outcome([own.item() for own in losses], state, rows, history)
+
+
+def compare(cluster, model, compile=COMPILE, reference="cpu", tolerance=1e-5, **options):
+    """Returns the outcome with `compile`, which must be that of eager steps."""
+    expected = fit(cluster, model, reference, **options)
+    actual = fit(cluster, model, DEVICE, compile=compile, **options)
+    torch.testing.assert_close(actual[:3], expected[:3], atol=tolerance, rtol=tolerance)
+    return actual
+
+
+@pytest.fixture(autouse=True)
+def _seed():
+    torch.manual_seed(0)
+
+
+@contextmanager
+def replays(count):
+    """Checks the number of replays of CUDA graphs on a GPU."""
+    seen = []
+    with pytest.MonkeyPatch.context() as patch:
+        replay = torch.cuda.CUDAGraph.replay
+        patch.setattr(torch.cuda.CUDAGraph, "replay", lambda graph: seen.append(replay(graph)))
+        yield
+    assert len(seen) == count * IS_CUDA
+
+
+class Counter:
+    """A backend of `torch.compile`."""
+
+    def __init__(self):
+        self.graphs = 0
+        self.runs = 0
+
+    def __call__(self, graph, examples):
+        def run(*inputs):
+            self.runs += 1
+            return graph(*inputs)
+
+        self.graphs += 1
+        return run
+
+
+RANKERS = [
+    "DIN",
+    *(pytest.param(name, marks=pytest.mark.full) for name in ("DLRM", "DeepFM", "DCNv2", "MMoE")),
+]
+
+
+@pytest.mark.parametrize("name", RANKERS)
+def test_step_of_a_ranker_is_one_graph(cluster, name):
+    counter = Counter()
+    compare(cluster, getattr(models, name)(SCHEMA, hidden=[8]), counter, DEVICE)
+    assert (counter.graphs, counter.runs) == (1, 5)
+
+
+@pytest.mark.cuda
+@pytest.mark.parametrize("name", RANKERS)
+def test_step_of_a_ranker_is_one_cuda_graph(cluster, name):
+    with replays(4):
+        compare(cluster, getattr(models, name)(SCHEMA, hidden=[8]))
+
+
+class EveryForm(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.users = downpour.nn.Embedding("user", DIM)
+        self.items = downpour.nn.Embedding("item", DIM)
+        self.tags = downpour.nn.EmbeddingBag("tags", DIM)
+        self.norm = nn.BatchNorm1d(DIM)
+        self.unused = nn.Linear(1, 1)
+
+    def forward(self, batch):
+        user = self.users(batch.ids(["user"]))[:, 0]
+        seen = batch["seen"]
+        count = (seen != downpour.PADDING).sum(1, keepdim=True).to(user)
+        history = self.items(input=seen).sum(1) / (1 + count)
+        with torch.no_grad():
+            item = self.items(batch["item"])
+        tags = self.tags(*batch.bags("tags")) + 1
+        batch.numbers.mul_(2)
+        return (self.norm(user + history + item + batch.numbers) * tags).sum(1)
+
+
+@pytest.mark.device
+def test_every_form_of_lookup_is_compiled(cluster):
+    with replays(4):
+        compare(cluster, EveryForm())
+
+
+@pytest.mark.device
+def test_changes_between_steps_take_effect(cluster):
+    def change(model, step):
+        if step == 4:
+            model.factor = 0.5
+            model.mlp[0].requires_grad_(False)
+            model.mlp[2].weight.register_hook(lambda gradient: gradient * model.factor)
+        if step == 8:
+            model.mlp[1].register_forward_hook(lambda module, inputs, result: 2 * result)
+        if step == 12:
+            model.tables.requires_grad_(False)
+
+    # Each of the four graphs first runs once without a capture.
+    with replays(14 - 2 - 4):
+        outcome = compare(cluster, Net(), prepare=change, epochs=2, validation=clicks())
+    assert len(outcome.history["validation"]) == 2
+
+
+@pytest.mark.device
+def test_own_loss_with_dense_weights_of_the_worker(cluster):
+    def loss(model, batch):
+        logits = model(batch)
+        model.kept = (logits.detach(), batch.labels)
+        return F.binary_cross_entropy_with_logits(logits, batch.labels, batch.loss_weights)
+
+    def keep(model, step):
+        kept.append(model.kept)
+
+    def dense(model):
+        return torch.optim.Adam(model.mlp.parameters(), 0.01)
+
+    kept = []
+    with replays(4):
+        compare(cluster, Net(), loss=loss, prepare=keep, dense=dense)
+    torch.testing.assert_close(kept[8:], kept[:8], check_device=False)
+
+
+@pytest.mark.device
+@pytest.mark.parametrize("precision", [pytest.param("bfloat16", marks=pytest.mark.full), "float16"])
+def test_mixed_precision_equals_that_of_eager_steps(cluster, precision):
+    # Without the loss scale, these gradients would vanish in float16.
+    def loss(model, batch):
+        return 1e-7 * F.mse_loss(model(batch).float(), batch.labels)
+
+    def dense(model):
+        return SGD(1e6)
+
+    with replays(4):
+        compare(cluster, Net(), reference=DEVICE, precision=precision, loss=loss, dense=dense)
+
+
+@pytest.mark.device
+def test_dropout_differs_from_step_to_step(cluster):
+    def noise(model, batch):
+        model.mask = F.dropout(torch.ones_like(batch.labels))
+        return model.mask
+
+    def keep(model, step):
+        masks.append(model.mask)
+
+    masks = []
+    with replays(4):
+        fit(cluster, Net(noise), DEVICE, keep, compile=COMPILE)
+    assert len({tuple(mask.tolist()) for mask in masks}) == len(masks)
+
+
+def other_keys(model, batch):
+    return model.items(batch["item"].roll(1)).sum(1)
+
+
+def branch(model, batch):
+    return batch.numbers[:, 0] if batch.numbers.sum() > BATCH / 2 else 0.0
+
+
+def count_steps(model, batch):
+    model.factor *= 0.9
+    return 0.0
+
+
+def read_lengths(model, batch):
+    return batch.sparse.lengths().float().mean().to(batch.labels)
+
+
+def later_lookup(model, batch):
+    return model.items(batch["item"]).sum(1) if batch.epoch else 0.0
+
+
+@pytest.mark.parametrize(
+    ("extra", "cause"),
+    [
+        (other_keys, r"the lookup at test_compile.py:\d+ gets something other"),
+        (branch, r"cannot make one graph of test_compile.py:\d+"),
+        (read_lengths, r"cannot make one graph of test_compile.py:\d+"),
+        (later_lookup, r"cannot make one graph of test_compile.py:\d+"),
+        (count_steps, "a Python value or a shape that keeps changing"),
+    ],
+)
+def test_model_without_one_graph_runs_eagerly(cluster, extra, cause):
+    with (
+        torch.compiler.config.patch(recompile_limit=2),
+        pytest.warns(RuntimeWarning, match=f"the steps run uncompiled, because .*{cause}") as seen,
+    ):
+        compare(cluster, Net(extra), epochs=1 + (extra is later_lookup))
+    assert len(seen) == 1
+
+
+def host_labels(model, batch):
+    return torch.from_numpy(batch.host_labels["click"]).to(batch.labels)
+
+
+def chosen_rows(model, batch):
+    return batch.numbers[batch.labels > 0].sum()
+
+
+@pytest.mark.cuda
+@pytest.mark.parametrize(("extra", "cause"), [(host_labels, "is on cpu"), (chosen_rows, "a value")])
+def test_step_that_needs_the_host_is_not_captured(cluster, extra, cause):
+    with replays(0), pytest.warns(RuntimeWarning, match=f"without a CUDA graph, .*{cause}"):
+        compare(cluster, Net(extra))
+
+
+@pytest.mark.cuda
+def test_replaced_tensor_is_captured_again(cluster):
+    def replace(model, step):
+        model.offset = torch.tensor(step / 10).to(model.offset)
+
+    model = Net(lambda model, batch: model.offset)
+    model.register_buffer("offset", torch.tensor(0.0), persistent=False)
+    with replays(4):
+        compare(cluster, model, prepare=replace)
+
+
+@pytest.mark.full
+@pytest.mark.cuda
+def test_copy_from_the_host_is_refused(cluster, stub):
+    model = Net(lambda model, batch: batch.numbers[:, [0, 0]].sum(1))
+    with pytest.raises(downpour.UsageError, match="the step cannot be a CUDA graph"):
+        fit(cluster, model, DEVICE, compile=COMPILE)
+    assert torch.cuda.current_stream() == torch.cuda.default_stream()
+
+
+def test_change_of_ids_in_place_is_refused(cluster):
+    def drop_ids(model, batch):
+        ids = batch["seen"]
+        ids[::2] = downpour.PADDING
+        return model.items(ids).sum((1, 2))
+
+    with pytest.raises(downpour.UsageError, match="changes the IDs of its batch in place"):
+        fit(cluster, Net(drop_ids), DEVICE, compile=COMPILE)
+
+
+def test_runs_do_not_share_the_limit_on_graphs(cluster):
+    with torch.compiler.config.patch(recompile_limit=1):
+        for counter in (Counter(), Counter()):
+            fit(cluster, Net(), DEVICE, compile=counter)
+            assert counter.runs == 5
+
+
+@pytest.mark.full
+@pytest.mark.device
+def test_inductor_gives_the_eager_result(cluster):
+    if devices.stub is not None:
+        pytest.skip("the CUDA stub cannot run Triton")
+    with replays(4):
+        compare(cluster, models.DLRM(SCHEMA, hidden=[8]), compile=True, tolerance=1e-4)
+
+
+def test_compiled_retriever_runs_its_loss_compiled(job):
+    counter = Counter()
+    schema = {"dim": DIM, "key": [{"columns": ["user", "item"]}]}
+    model = models.TwoTower(schema, item="item").to(DEVICE)
+    job.fit(torch.compile(model, backend=counter), clicks()[: 2 * BATCH], batch_size=BATCH)
+    assert counter.runs > counter.graphs > 0
+
+
+def test_invalid_arguments_are_refused(job):
+    with pytest.raises(ValueError, match="compile must be True, False"):
+        job.fit(Net(), clicks(), SCHEMA, compile="fast")
+    with pytest.raises(ValueError, match="already compiled"):
+        job.fit(torch.compile(Net()), clicks(), SCHEMA, compile=True)
+    with pytest.warns(RuntimeWarning, match="uncompiled, because the model is on cpu"):
+        job.fit(Net(), clicks(), SCHEMA, compile="cudagraphs")
