@@ -156,6 +156,44 @@ def test_compiled_module_is_unwrapped():
     assert list(map(_torch_private.uncompiled_path, compiled.state_dict())) == ["weight", "bias"]
 
 
+def test_function_is_compiled_like_a_module():
+    def backend(graph, examples):
+        graphs.append(graph)
+        return graph
+
+    graphs = []
+    module = nn.Identity()
+    for given in (module, torch.compile(module, backend=backend)):
+        _torch_private.compiled_like(given, lambda tensor: tensor + 1)(torch.ones(1))
+    assert len(graphs) == 1
+    assert _torch_private.find_backend(backend) is backend
+    assert callable(_torch_private.find_backend("eager"))
+
+
+def test_compiled_function_runs_a_new_hook():
+    module = nn.Tanh()
+    compiled = torch.compile(lambda tensor: module(tensor), backend="eager", fullgraph=True)
+    noticing = _torch_private.noticing_new_hooks(compiled)
+    assert noticing(torch.zeros(1)) == 0
+    handle = module.register_forward_hook(lambda module, inputs, result: result + 1)
+    assert noticing(torch.zeros(1)) == 1
+    assert [list(hooks) for hooks in _torch_private.forward_hooks(module)] == [[], [handle.id]]
+
+
+def test_failure_to_compile_names_its_line():
+    compiled = torch.compile(lambda tensor: tensor.any() or tensor, backend="eager", fullgraph=True)
+    with pytest.raises(RuntimeError) as raised:
+        compiled(torch.ones(1))
+    assert re.search(
+        r"test_torch_private.py:\d+ \(Data", _torch_private.compile_failure(raised.value)
+    )
+
+
+def test_tensors_are_multiplied_together():
+    products = _torch_private.multiply_each([torch.ones(1), torch.ones(2)], torch.tensor(3.0))
+    assert [product.tolist() for product in products] == [[3], [3, 3]]
+
+
 def test_batch_norms_are_recognized():
     norms = [nn.BatchNorm1d(1), nn.SyncBatchNorm(1), nn.InstanceNorm1d(1)]
     assert list(map(_torch_private.is_batch_norm, norms)) == [True, True, False]
