@@ -89,13 +89,14 @@ class Cluster(ExitStack):
         server_flags: Iterable[str] = (),
         coordinator_flags: Iterable[str] = (),
         coordinators: int = 1,
+        data_threads: int = 1,
     ) -> None:
         super().__init__()
         members = {member: new_address() for member in range(1, coordinators + 1)}
         self.address = ",".join(members.values())
         self.directory = parent / f"cluster-{self.address.split(':')[-1]}"
         self.directory.mkdir()
-        self._server_flags = list(server_flags)
+        self._server_flags = [f"--data-threads={data_threads}", *server_flags]
         self._jobs: list[downpour.Job] = []
         # A shard is reloaded one lease after its server has restarted.
         flags = ["--raft-election-ticks=4", "--lease-ms=1200", "--failure-timeout-ms=20000"]
@@ -120,7 +121,7 @@ class Cluster(ExitStack):
     def add_server(self, command: Iterable[str] = ("downpour-ps",)) -> None:
         name = f"ps-{len(self.servers)}"
         flags = [f"--name={name}", f"--listen={new_address()}", f"--coordinators={self.address}"]
-        flags += ["--data-threads=1", *self._server_flags]
+        flags += self._server_flags
         server = Process(self.directory / f"{name}.log", *command, *flags)
         self.callback(server.kill)
         self.servers.append(server)
