@@ -60,6 +60,10 @@ impl Group {
         self.with(py, engine::Group::hold)
     }
 
+    fn rejoin_rounds(&self, py: Python<'_>) -> PyResult<()> {
+        self.with(py, |group| group.rejoin_rounds())
+    }
+
     fn is_awaited(&self, py: Python<'_>) -> PyResult<bool> {
         // An interrupted call may still have the lock.
         let group = self.0.get(py)?.group.try_lock();

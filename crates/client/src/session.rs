@@ -176,6 +176,8 @@ struct Inner {
     /// is not greater than those that have left.
     participant_ids: AtomicU64,
     stage: Mutex<downpour_core::protocol::roster::Stage>,
+    /// This session's place in fixed rounds, from its latest grant until it leaves.
+    entry: Mutex<Option<clock::Entry>>,
     /// The number of requests about claims so far.
     claim_requests: AtomicU64,
     slots: watch::Sender<clock::ramp::Slots>,
@@ -287,6 +289,7 @@ impl Session {
             outgoing: Mutex::default(),
             participant_ids: AtomicU64::new(0),
             stage: Mutex::default(),
+            entry: Mutex::default(),
             claim_requests: AtomicU64::new(0),
             slots: watch::Sender::default(),
             progress,

@@ -96,6 +96,13 @@ struct Participant {
     stage: Stage,
 }
 
+/// What shard 0 knows of a member of fixed rounds between two of its votes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Entry {
+    participant: Option<Participant>,
+    membership: Option<Membership>,
+}
+
 impl Participant {
     /// Returns the participant for the next step. One that may have left gets a new id, because
     /// shard 0 ignores ids that have left.
@@ -323,7 +330,23 @@ impl Clock {
             counted,
             effect: convert::clock::round_effect(grant.effect)?,
         };
+        let entry = Entry { participant: self.participant, membership: self.membership };
+        *self.session.0.entry.lock() = granted.is_in_fixed_round().then_some(entry);
         Ok(self.granted.insert(granted).clone())
+    }
+
+    /// Repeats the last report of a session that is a member of fixed rounds.
+    ///
+    /// A reloaded shard 0 knows no members, so the first to vote would end a round alone. Workers
+    /// that wait for each other elsewhere must all make this call before any of them votes.
+    ///
+    /// # Errors
+    /// See [`Clock::start_step`].
+    pub async fn rejoin(session: &Session) -> Result<(), Error> {
+        let entry = *session.0.entry.lock();
+        let Some(Entry { participant, membership }) = entry else { return Ok(()) };
+        let mut clock = Clock { participant, membership, ..Clock::new(session) };
+        clock.advance().await.map(drop)
     }
 
     /// Leaves the clock table, so that other workers no longer wait for this one.
@@ -365,7 +388,9 @@ impl Clock {
             self.set_vote(RoundEffect::Cancel);
             self.advance().await?;
         }
-        self.granted = None;
+        if self.granted.take().is_some() {
+            *self.session.0.entry.lock() = None;
+        }
         let is_known =
             self.left.is_some_and(|left| (left.presence, left.stage) == (presence, stage));
         let has_news = self.membership.is_some() && self.has_fixed_rounds() && !is_known;

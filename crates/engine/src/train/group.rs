@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use downpour_client::WorkGuard;
+use downpour_client::{Clock, WorkGuard};
 use downpour_core::cluster::checkpoint::{BarrierState, JobRequests, Rollback};
 use downpour_core::id::ShardId;
 use downpour_model::properties::DENSE_HOLDER;
@@ -68,6 +68,19 @@ impl Group {
         })
     }
 
+    /// Makes fixed rounds wait for this rank, even if a server has restarted since the last hold.
+    /// See [`Clock::rejoin`].
+    ///
+    /// # Errors
+    /// Fails as [`Group::hold`] does.
+    pub fn rejoin_rounds(&self) -> Result<()> {
+        if !self.job.connection().consistency().has_fixed_rounds() {
+            return Ok(());
+        }
+        self.wait_for_stopped_shards()?;
+        self.job.cluster().block_on_interruptible(Box::pin(Clock::rejoin(self.job.session())))
+    }
+
     /// Returns true if a checkpoint or a pause waits for [`Group::release`].
     #[must_use]
     pub fn is_awaited(&self) -> bool {
@@ -104,23 +117,35 @@ impl Group {
     /// Waits for the end of a barrier, and until no shard has a stopped primary. A step could not
     /// end without that shard, and no other server could save the job in the meantime.
     fn start_work(&self) -> Result<WorkGuard> {
-        let cluster = self.job.cluster();
-        let mut stopped_since = None;
         loop {
-            let guard = cluster.block_on_interruptible(self.job.session().hold_barriers())?;
-            let checkpoints = self.job.connection().status()?.checkpoints.unwrap_or_default();
-            let Some(stopped) = checkpoints.stopped.iter().find(|shard| self.is_down(shard)) else {
+            let work = self.job.session().hold_barriers();
+            let guard = self.job.cluster().block_on_interruptible(work)?;
+            if self.stopped_shard()?.is_none() {
                 return Ok(guard);
-            };
+            }
             drop(guard);
-            let timeout = self.job.session().deadline();
-            if stopped_since.get_or_insert_with(Instant::now).elapsed() > timeout {
-                let last = format!("the server of shard {} has stopped", stopped.shard);
+            self.wait_for_stopped_shards()?;
+        }
+    }
+
+    fn wait_for_stopped_shards(&self) -> Result<()> {
+        let started = Instant::now();
+        let timeout = self.job.session().deadline();
+        while let Some(shard) = self.stopped_shard()? {
+            if started.elapsed() > timeout {
+                let last = format!("the server of shard {shard} has stopped");
                 let what = "begin a step of the process group";
                 return Err(downpour_client::Error::Deadline { what, timeout, last }.into());
             }
             std::thread::sleep(STOPPED_POLL_INTERVAL);
         }
+        Ok(())
+    }
+
+    fn stopped_shard(&self) -> Result<Option<u32>> {
+        let checkpoints = self.job.connection().status()?.checkpoints.unwrap_or_default();
+        let stopped = checkpoints.stopped.iter().find(|stopped| self.is_down(stopped));
+        Ok(stopped.map(|stopped| stopped.shard))
     }
 
     fn is_down(&self, stopped: &v1::StoppedShard) -> bool {
