@@ -45,6 +45,8 @@ const IN_CHECKPOINTS: &[&str] = &[
     "PositionRange",
     "TaskOffset",
     "UnpushedTask",
+    "Suspect",
+    "FailedRecords",
     "RunMarks",
     "JobProgress",
     "StreamRecord",
@@ -96,6 +98,8 @@ const OMITTED_IF_UNSET: &[&str] = &[
     "TaskQueueRecord.stream",
     "TaskQueueRecord.earlier_cursors",
     "TaskQueueRecord.validation",
+    "TaskQueueRecord.suspects",
+    "TaskQueueRecord.failed_records",
     "StreamRecord.skipped_ranges",
     "StreamRecord.skipped",
     "StreamRecord.may_leave",
@@ -154,6 +158,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for message in ["TaskQueueRecord", "TaskQueueView", "AdvanceTaskQueueRequest"] {
         builder = builder.boxed(format!(".downpour.v1.{message}.stream"));
     }
+    builder = builder.boxed(".downpour.v1.AdvanceTaskQueueRequest.attempts");
+    builder = builder.boxed(".downpour.v1.TaskQueueRecord.failed_records");
     for name in IN_CHECKPOINTS {
         let path = format!(".downpour.v1.{name}");
         builder = builder

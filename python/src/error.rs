@@ -18,6 +18,7 @@ pub(crate) fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
         Error::Checkpoint(_) => "CheckpointError",
         Error::Model(_) => "ModelError",
         Error::NonFinite(_) => "NonFiniteError",
+        Error::TooManyFailures(_) => "DataError",
         Error::JobRolledBack => "RolledBackError",
         Error::Stopped => return exception(py, "ClosedError", "the job was closed".into()),
         Error::Cluster(error) => match error {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use downpour_engine::batch::{Selection, TableGradient};
 use downpour_engine::{
-    self as engine, CancellationToken, Computation, DenseValues, Error, Found, Lookup, OnNonFinite,
-    Passes, Result, StepState,
+    self as engine, CancellationToken, Computation, DenseValues, Error, Failure, Found, Lookup,
+    OnNonFinite, Passes, Result, StepState,
 };
 use downpour_mlflow_tracking::Tracker;
 use parking_lot::Mutex;
@@ -718,10 +718,27 @@ impl Job {
         })
     }
 
+    /// See [`engine::Job::report_failure`]. Returns what the failure has counted for, if anything.
+    fn report_failure(&self, py: Python<'_>) -> PyResult<Option<&'static str>> {
+        // A loader that is closing holds the state until it has returned its batches.
+        self.with_state(py, |job, _| {
+            Ok(match job.report_failure()? {
+                Failure::Unrelated => None,
+                Failure::Batch => Some("batch"),
+                Failure::Record => Some("record"),
+            })
+        })
+    }
+
+    fn has_too_many_failures(&self, py: Python<'_>) -> PyResult<bool> {
+        self.0.wait(py, |shared| Ok(shared.job.has_too_many_failures()))
+    }
+
     /// Ends all waits of this job, including those of abandoned calls, and leaves it if the cluster
     /// responds within [`ABORT_TIMEOUT`]. Otherwise the session expires. `failed` is false if the
-    /// user or a signal has stopped the program.
-    fn abort(&self, py: Python<'_>, failed: bool) -> PyResult<()> {
+    /// user or a signal has stopped the program. With `blames_batch`, it reports a failure first.
+    #[pyo3(signature = (failed, blames_batch = false))]
+    fn abort(&self, py: Python<'_>, failed: bool, blames_batch: bool) -> PyResult<()> {
         let shared = self.0.get(py)?.clone();
         let job = shared.job.clone();
         if failed {
@@ -733,6 +750,9 @@ impl Job {
             std::thread::spawn(move || {
                 // A loader that is closing holds the state while it reports its finished tasks.
                 drop(shared.state.try_lock_for(ABORT_TIMEOUT / 2));
+                if blames_batch {
+                    _ = shared.job.report_failure();
+                }
                 sender.send(shared.job.finish())
             });
             _ = left.recv_timeout(ABORT_TIMEOUT);

@@ -39,6 +39,8 @@ struct Options {
     check_schema: bool,
     validation: Option<Json<ValidationOptions>>,
     assists: bool,
+    #[pyo3(default)]
+    smallest_batch: usize,
     sharing: Option<Json<Sharing>>,
 }
 
@@ -91,6 +93,7 @@ impl Running {
         let mut builder = job
             .train(paths, features)
             .on_nonfinite(state.on_nonfinite())
+            .smallest_batch(options.smallest_batch)
             .options(&train_options)?;
         if let Some(Json(validation)) = options.validation {
             builder = builder
@@ -328,11 +331,6 @@ impl Loop {
             shared.state.lock().withhold_batch();
             Ok(())
         })
-    }
-
-    /// See [`StepState::reject_batch`](downpour_engine::StepState::reject_batch).
-    fn reject_batch(&self, py: Python<'_>) -> PyResult<String> {
-        self.with(py, |_, shared| Ok(shared.state.lock().reject_batch()))
     }
 
     /// Reports the metrics of a validation, as a JSON object.

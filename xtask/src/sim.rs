@@ -57,6 +57,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("reshard-without-base", 6),
     ("ignore-roster", 1),
     ("apply-overflow", 1),
+    ("count-stops", 1),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

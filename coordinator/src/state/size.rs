@@ -5,6 +5,7 @@ use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::protocol::claims::{Claim, Claims, Work};
 use downpour_core::protocol::task_queue::{
     CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, OUTSTANDING_MAX, Plan, RUNS_MAX,
+    SUSPECTS_MAX,
 };
 use prost::Message as _;
 
@@ -37,6 +38,8 @@ const STREAM_BYTES: usize = CURSOR_BYTES_MAX + DEFINITIONS_BYTES_MAX + (96 << 10
 const TASK_BYTES: usize = 12;
 /// Bytes of the offset of a task that was handed over.
 const OFFSET_BYTES: usize = 18;
+/// Bytes of a range of rows that has failed.
+const SUSPECT_BYTES: usize = 50;
 /// Bytes of a worker's entry in the task queue, excluding its tasks.
 const HOLDER_BYTES: usize = 48;
 
@@ -53,6 +56,7 @@ const MEMBER_BYTES: usize = 320;
 pub(super) fn task_queue_bytes(plan: &Plan) -> usize {
     let tasks = plan.tasks as usize;
     TASK_QUEUE_BYTES
+        + SUSPECTS_MAX * SUSPECT_BYTES
         + OUTSTANDING_MAX.min(tasks) * TASK_BYTES
         + OFFSETS_MAX.min(tasks) * OFFSET_BYTES
         + if plan.is_stream() { STREAM_BYTES } else { 0 }

@@ -151,13 +151,13 @@ impl State {
         };
     }
 
-    /// Returns a closing session's tasks to the queue.
+    /// Returns a closing session's tasks to the queue. A worker that stops has handed them over.
     pub(super) fn release_tasks(&mut self, id: JobId, session: SessionId) {
         let task_queue = self.cluster.task_queues.get_mut(&id);
         if let Some(task_queue) =
             task_queue.filter(|task_queue| task_queue.leases(session).is_some())
         {
-            Arc::make_mut(task_queue).release(session);
+            Arc::make_mut(task_queue).release_failed(session);
         }
     }
 }

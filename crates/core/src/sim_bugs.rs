@@ -89,11 +89,13 @@ pub enum Bug {
     IgnoreRoster,
     /// A round applies the gradients of the other members after one has overflowed.
     ApplyOverflow,
+    /// A worker that hands its tasks over counts as a failure of their rows.
+    CountStops,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 41] = [
+    pub const ALL: [(&'static str, Bug); 42] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -135,6 +137,7 @@ impl Bug {
         ("reshard-without-base", Bug::ReshardWithoutBase),
         ("ignore-roster", Bug::IgnoreRoster),
         ("apply-overflow", Bug::ApplyOverflow),
+        ("count-stops", Bug::CountStops),
     ];
 }
 

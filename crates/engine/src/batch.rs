@@ -16,5 +16,5 @@ pub use gradient::TableGradient;
 pub use keys::{UniqueKeys, to_signed, to_unsigned, unique};
 pub use lookup::Rows;
 pub(crate) use lookup::{lookup, pull};
-pub(crate) use prepare::{BatchPlace, KEY_WORK_BYTES, PreparedBatch};
+pub(crate) use prepare::{BatchPlace, KEY_WORK_BYTES, PreparedBatch, Trial};
 pub use select::{are_within, scatter_rows, select_rows};

@@ -35,6 +35,9 @@ pub enum Error {
     /// The loss or a gradient is NaN or infinite.
     #[error("{0}")]
     NonFinite(Box<NonFinite>),
+    /// Training has failed on more records than may be skipped.
+    #[error("{0}")]
+    TooManyFailures(String),
     /// The job has returned to a checkpoint, along with its training progress, because it was
     /// restored or lost a shard. Open the job again to resume from there. See also
     /// [`Connection::was_recreated`](crate::Connection::was_recreated).

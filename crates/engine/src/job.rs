@@ -24,7 +24,7 @@ use crate::lifecycle::{
 };
 use crate::records::{DataRecord, ModelRecord};
 use crate::spec::{Table, TableHandle};
-use crate::tasks::{Loops, Tasks, TrainProgress};
+use crate::tasks::{Failure, Loops, Tasks, TrainProgress};
 use crate::variables::{Optimizers, Variables};
 use crate::warnings::Warnings;
 use crate::{Error, Result};
@@ -114,6 +114,7 @@ impl Job {
         let asynchrony = Arc::new(Mutex::new(Asynchrony::new(joined.staleness_correction)));
         let events = Events::new(connection.cluster().stop().clone());
         let checkpoint = joined.temporary.as_ref().map(|temporary| temporary.checkpoint.as_str());
+        let loops = Loops::new(connection.clone(), events.clone(), joined.checkpointer.location());
         let inner = Inner {
             network: Network::new(connection.clone(), joined.compression),
             variables: Variables::new(connection.clone(), asynchrony.clone()),
@@ -122,7 +123,7 @@ impl Job {
             checkpointer: joined.checkpointer,
             warm_starter: joined.warm_starter,
             temporary: joined.temporary,
-            loops: Loops::new(connection.clone(), events.clone()),
+            loops,
             warnings: Warnings::default(),
             connection,
             asynchrony,
@@ -165,6 +166,24 @@ impl Job {
     #[must_use]
     pub fn checkpointer(&self) -> &Checkpointer {
         &self.inner.checkpointer
+    }
+
+    /// Ends the latest training loop, and counts a failure for the batches that the program has got
+    /// and not pushed. Call it when the model has failed, after dropping the loop.
+    ///
+    /// A batch that has failed twice is tried in pieces, and a piece that fails twice is skipped.
+    /// [`Error::NonFinite`] and the death of the process count without this call.
+    ///
+    /// # Errors
+    /// Fails inside an async runtime.
+    pub fn report_failure(&self) -> Result<Failure> {
+        self.loops().report_failure()
+    }
+
+    /// Returns true if the latest training loop has ended with [`Error::TooManyFailures`].
+    #[must_use]
+    pub fn has_too_many_failures(&self) -> bool {
+        self.loops().has_too_many_failures()
     }
 
     /// Returns the source of this process's metric events.

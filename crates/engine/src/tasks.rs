@@ -11,12 +11,14 @@
 //! tasks do not end together.
 
 mod hold;
+mod journal;
 mod known_progress;
 mod leases;
 mod ledger;
 mod loops;
 mod marks;
 mod stream;
+mod trials;
 mod unpushed;
 mod watchdog;
 
@@ -41,6 +43,7 @@ use crate::spec::{Opened, Streaming};
 use crate::{Error, Result};
 use hold::Hold;
 pub(crate) use hold::ValidationPlan;
+use journal::Journal;
 pub(crate) use known_progress::KnownProgress;
 use leases::{Grant, TaskLeases};
 use ledger::Ledger;
@@ -49,6 +52,8 @@ pub(crate) use loops::{Loops, TrainProgress};
 pub(crate) use marks::{KnownMarks, TaskMarks};
 use stream::StreamLeases;
 pub(crate) use stream::StreamTask;
+pub use trials::Failure;
+pub(crate) use trials::{TaskSuspects, Trials};
 use watchdog::Watchdog;
 
 /// Interval for reporting completed tasks when no other request is due.
@@ -79,6 +84,8 @@ pub(crate) struct ReadOptions {
     pub(crate) seed: u64,
     /// The mean size of an encoded row, once the data has been checked.
     pub(crate) row_bytes: u64,
+    /// The fewest records that the model can train on.
+    pub(crate) smallest_batch: usize,
 }
 
 impl ReadOptions {
@@ -144,6 +151,8 @@ struct State {
     hold: Hold,
     watchdog: Watchdog,
     stream: Option<StreamLeases>,
+    /// Shared with the loop's steps. It is locked after this state.
+    trials: Arc<parking_lot::Mutex<Trials>>,
     /// See [`TaskStep`].
     run: u64,
     floor: u64,
@@ -187,7 +196,7 @@ impl State {
 
     /// Returns true if the worker has something besides tasks to report at once.
     fn has_news(&self) -> bool {
-        self.hold.has_news() || self.has_proposal()
+        self.hold.has_news() || self.has_proposal() || self.trials.lock().has_news()
     }
 
     fn has_proposal(&self) -> bool {
@@ -301,7 +310,12 @@ impl Tasks {
             done: leases.is_finished(),
             is_stream: plan.is_stream(),
         };
+        let share_max =
+            streaming.map_or_else(|| Streaming::default().max_malformed, |own| own.max_malformed);
+        let worker = loops.connection.worker_name();
+        let journal = Journal::open(loops.checkpoint_directory.clone(), &name, view.run, worker);
         let state = State {
+            trials: Arc::new(Trials::new(share_max, journal).into()),
             leases,
             watchdog: Watchdog::new(session.timeout(), plan.is_stream()),
             hold: Hold::new(validation, session.id().0, &view),
@@ -489,6 +503,7 @@ impl Tasks {
         };
         let result = with_session_error(&session, result).await;
         self.close();
+        self.trials().lock().leave(false);
         result?;
         self.state().watchdog.outcome()
     }
@@ -591,6 +606,7 @@ impl Tasks {
         let mut state = self.state();
         let parked = state.hold.is_parked() && !state.leases.has_unreported();
         let idle = (state.leases.is_idle() || parked) && !state.has_proposal();
+        let idle = idle && state.trials.lock().is_announced();
         let step_us = state.step_us;
         let mut request = state.leases.request(step_us, leave);
         request.validation = Some(state.hold.request());
@@ -602,6 +618,11 @@ impl Tasks {
         } else {
             state.ledger.unpushed()
         };
+        if leave {
+            state.trials.lock().leave(state.leases.is_finished());
+        }
+        let has_left = leave && (!request.keeps_unpushed || request.unpushed.is_empty());
+        request.attempts = state.trials.lock().request(has_left);
         request.stream = state.stream.as_mut().map(|stream| stream.request(&request).into());
         (request, idle)
     }
@@ -620,6 +641,7 @@ impl Tasks {
         if let (Ok(()), Some(view)) = (applied, &response.task_queue) {
             state.hold.apply_response(view);
             state.watchdog.apply_response(view);
+            state.trials.lock().apply_response(response);
             state.stream.iter_mut().for_each(|stream| stream.apply_response(response));
             state.stage = stage_of(view);
             session.advance_stage(state.stage);
@@ -726,7 +748,14 @@ mod tests {
         let paths = [dir.path().display().to_string()];
         let dataset = downpour_data::open(&paths, &Schema::parse(schema)?)?;
         plan(
-            &ReadOptions { batch_size: 8, epochs, shuffle: false, seed: 0, row_bytes: 0 },
+            &ReadOptions {
+                batch_size: 8,
+                epochs,
+                shuffle: false,
+                seed: 0,
+                row_bytes: 0,
+                smallest_batch: 1,
+            },
             &dataset,
         )
     }

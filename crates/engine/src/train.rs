@@ -177,8 +177,14 @@ impl Job {
 }
 
 impl TrainBuilder {
-    pub(crate) const READ_DEFAULT: ReadOptions =
-        ReadOptions { batch_size: 1024, epochs: 1, shuffle: true, seed: 0, row_bytes: 0 };
+    pub(crate) const READ_DEFAULT: ReadOptions = ReadOptions {
+        batch_size: 1024,
+        epochs: 1,
+        shuffle: true,
+        seed: 0,
+        row_bytes: 0,
+        smallest_batch: 1,
+    };
     pub(crate) const LOG_EVERY_DEFAULT: Every = Every::Steps(100);
 
     /// Sets how the loop trains. Default: [`TrainOptions::default`].
@@ -200,6 +206,13 @@ impl TrainBuilder {
     /// Sets the action for a non-finite loss or gradient. Default: [`OnNonFinite::Stop`].
     pub fn on_nonfinite(mut self, on_nonfinite: OnNonFinite) -> Self {
         self.options.on_nonfinite = on_nonfinite;
+        self
+    }
+
+    /// Sets the size of the pieces in which a batch is tried after it has
+    /// [failed](Job::report_failure) twice. Default: 1. A model with BatchNorm needs 2.
+    pub fn smallest_batch(mut self, records: usize) -> Self {
+        self.read_options.smallest_batch = records.max(1);
         self
     }
 
@@ -439,6 +452,7 @@ impl Steps {
         let context = Arc::new(Context {
             replayer: replays.then(Mutex::default),
             losses: Mutex::new(losses.unwrap_or_default()),
+            trials: tasks.as_deref().map(Tasks::trials).unwrap_or_default(),
             ..Context::new(&job, metrics, on_nonfinite)
         });
         let log = (out.as_deref(), start_position.clock > 0);
@@ -605,6 +619,14 @@ impl Steps {
                 pulled => pulled?,
             }
             wait = wait_start.elapsed();
+        }
+        let handed_out = self
+            .tasks
+            .iter()
+            .try_for_each(|(tasks, _)| tasks.hand_out(loaded.number, &loaded.prepared));
+        if let Err(error) = handed_out {
+            drop(commands);
+            return self.shut_down().and(Err(error));
         }
         self.clock += 1;
         self.tasks.iter().for_each(|(tasks, _)| tasks.watch_step());

@@ -3,8 +3,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use downpour_core::id::SessionId;
 use downpour_core::model::spec::check_range;
 use downpour_core::protocol::task_queue::{
-    Advance, LEASED_MAX, OUTSTANDING_MAX, Plan, ShuffleShape, TaskProgress, TaskQueue,
-    TaskQueueParts, Totals, UNPUSHED_MAX, UnpushedTask, WorkerLeases,
+    Advance, AttemptReport, Attempts, FailedRecords, LEASED_MAX, OUTSTANDING_MAX, Plan,
+    REPORTED_SUSPECTS_MAX, SKIPPED_FROM, SUSPECTS_MAX, ShuffleShape, Suspect, TaskProgress,
+    TaskQueue, TaskQueueParts, Totals, UNPUSHED_MAX, UnpushedTask, WorkerLeases, task_number,
 };
 
 use super::{required, validation};
@@ -75,7 +76,53 @@ impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
             keeps_unpushed: request.keeps_unpushed,
             validation: request.validation.unwrap_or_default().try_into()?,
             stream: request.stream.map(|stream| *stream).unwrap_or_default().try_into()?,
+            attempts: request.attempts.map(|report| *report).unwrap_or_default().try_into()?,
         })
+    }
+}
+
+impl From<&Suspect> for v1::Suspect {
+    fn from(suspect: &Suspect) -> Self {
+        let Suspect { task, ref rows, failures, records } = *suspect;
+        Self { task, start: rows.start, end: rows.end, failures, records }
+    }
+}
+
+impl TryFrom<v1::Suspect> for Suspect {
+    type Error = Invalid;
+
+    fn try_from(suspect: v1::Suspect) -> Result<Self, Invalid> {
+        let v1::Suspect { task, start, end, failures, records } = suspect;
+        check_range("suspects.end", end, start, u64::MAX)?;
+        check_range("suspects.failures", failures.into(), 1, SKIPPED_FROM.into())?;
+        Ok(Self { task, rows: start..end, failures, records })
+    }
+}
+
+fn checked_suspects(suspects: Vec<v1::Suspect>, most: usize) -> Result<Vec<Suspect>, Invalid> {
+    check_range("suspects", suspects.len() as u64, 0, most as u64)?;
+    suspects.into_iter().map(Suspect::try_from).collect()
+}
+
+impl TryFrom<v1::AttemptReport> for AttemptReport {
+    type Error = Invalid;
+
+    fn try_from(report: v1::AttemptReport) -> Result<Self, Invalid> {
+        let trying = checked_suspects(report.trying, REPORTED_SUSPECTS_MAX)?;
+        let failed = checked_suspects(report.failed, REPORTED_SUSPECTS_MAX)?;
+        Ok(Self { trying, failed, acquitted: report.acquitted })
+    }
+}
+
+impl From<FailedRecords> for v1::FailedRecords {
+    fn from(FailedRecords { total, recent, recent_rows }: FailedRecords) -> Self {
+        Self { total, recent, recent_rows }
+    }
+}
+
+impl From<v1::FailedRecords> for FailedRecords {
+    fn from(v1::FailedRecords { total, recent, recent_rows }: v1::FailedRecords) -> Self {
+        Self { total, recent, recent_rows }
     }
 }
 
@@ -113,6 +160,7 @@ impl From<&TaskQueue> for v1::TaskQueueView {
             run: task_queue.run(),
             floor: task_queue.floor(),
             workers: task_queue.worker_count() as u32,
+            failed_records: task_queue.attempts().failed.total,
             unpushed_sessions: task_queue.unpushed_sessions().iter().map(|id| id.0).collect(),
             stream: task_queue.stream().map(|stream| Box::new(stream.into())),
         }
@@ -136,7 +184,13 @@ impl v1::AdvanceTaskQueueResponse {
         let stream = task_queue.stream();
         let definition = |position| stream?.definitions.get_key_value(position).map(Into::into);
         let moved = stream.filter(|stream| view.pending == 0 && Some(stream.revision) != revision);
+        let Attempts { suspects, failed } = task_queue.attempts();
+        let number = |position| task_number(task_queue.plan().tasks, task_queue.epoch(), position);
+        let is_started =
+            |suspect: &&Suspect| started.iter().any(|&position| number(position) == suspect.task);
         Self {
+            suspects: suspects.iter().filter(is_started).map(Into::into).collect(),
+            failed_records: (failed.total > 0).then(|| (*failed).into()),
             definitions: started.iter().filter_map(definition).collect(),
             cursor: moved.map(|stream| stream.cursor.to_string()),
             started: started.iter().copied().collect(),
@@ -169,6 +223,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             stream,
             earlier_positions,
             runs,
+            attempts,
         } = task_queue.to_parts();
         let holder = |(session, holder): (SessionId, WorkerLeases)| v1::TaskQueueHolder {
             session: session.0,
@@ -179,6 +234,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             done: holder.done,
             validates: holder.validates.map(Into::into),
             unpushed: holder.unpushed.into_iter().map(Into::into).collect(),
+            trying: holder.trying.iter().map(Into::into).collect(),
         };
         v1::TaskQueueRecord {
             plan: Some((&plan).into()),
@@ -199,6 +255,8 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             run,
             floor,
             abandoned,
+            suspects: attempts.suspects.iter().map(Into::into).collect(),
+            failed_records: (attempts.failed.total > 0).then(|| Box::new(attempts.failed.into())),
             stream: stream.map(|stream| Box::new(stream.into())),
             earlier_cursors: earlier_positions.into_iter().map(Into::into).collect(),
             runs: Some(v1::Runs::from(&runs)).filter(|runs| !super::is_default(runs)),
@@ -224,13 +282,16 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
                 done,
                 validates,
                 unpushed,
+                trying,
             } = holder;
             check_range("holders.done", done, 0, u64::MAX / 2)?;
             let started = positions("started", started)?;
             let ahead = positions("ahead", ahead)?;
             let validates = validates.map(Into::into);
             let unpushed = unpushed_tasks(unpushed)?;
-            let holder = WorkerLeases { turn, step_us, started, ahead, done, validates, unpushed };
+            let trying = checked_suspects(trying, REPORTED_SUSPECTS_MAX)?;
+            let holder =
+                WorkerLeases { turn, step_us, started, ahead, done, validates, unpushed, trying };
             if holders.insert(SessionId(session), holder).is_some() {
                 return Err(Invalid::new("holders", format!("lists session {session} twice")));
             }
@@ -251,6 +312,10 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             run: record.run,
             floor: record.floor,
             abandoned: record.abandoned,
+            attempts: Attempts {
+                suspects: checked_suspects(record.suspects, SUSPECTS_MAX)?,
+                failed: record.failed_records.map(|failed| *failed).unwrap_or_default().into(),
+            },
             runs: record.runs.unwrap_or_default().try_into()?,
             stream: record.stream.map(|stream| (*stream).try_into()).transpose()?,
             earlier_positions: (record.earlier_cursors.into_iter())

@@ -83,6 +83,8 @@ pub struct DataProgress {
     pub pending: u32,
     /// Samples trained over all epochs.
     pub samples: u64,
+    /// Records that were skipped because training failed on them, over all epochs.
+    pub failed_records: u64,
     /// Whether the run has ended.
     pub over: bool,
 }
@@ -102,6 +104,7 @@ impl DataProgress {
             leased: view.leased,
             pending: view.pending,
             samples: view.samples,
+            failed_records: view.failed_records,
             over: view.is_finished(),
         })
     }

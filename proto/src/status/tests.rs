@@ -193,7 +193,7 @@ fn cluster_json_is_stable() {
                 }],
                 "data": {
                     "pass": 2, "passes": 2, "tasks": 64, "done": 40, "leased": 3, "pending": 21,
-                    "samples": 1040, "over": false,
+                    "samples": 1040, "failed_records": 0, "over": false,
                 },
                 "validation": null, "latest_checkpoint": null,
             }],

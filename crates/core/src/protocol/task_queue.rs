@@ -16,6 +16,7 @@
 //! a committed response marks it as started, so each task is trained once per epoch, and again only
 //! if its session ended before finishing it.
 
+mod attempts;
 mod hand_over;
 mod position;
 mod runs;
@@ -31,6 +32,10 @@ use crate::hash::{mix64, salt};
 use crate::id::SessionId;
 use crate::model::spec::{InvalidSpec, check_range};
 
+pub use attempts::{
+    AttemptReport, Attempts, DIVIDED_FROM, FailedRecords, REPORTED_SUSPECTS_MAX, SKIPPED_FROM,
+    SUSPECTS_MAX, Suspect, divide_batch,
+};
 pub use hand_over::{OFFSETS_MAX, UNPUSHED_MAX, UnpushedTask};
 pub use position::{SKIPPED_RANGES_MAX, StreamChange, StreamPosition};
 pub use runs::{RUNS_MAX, RunKey, Runs, order_id};
@@ -109,6 +114,8 @@ pub struct WorkerLeases {
     pub validates: Option<ValidationSchedule>,
     /// The tasks that become pending again if the session ends.
     pub unpushed: Vec<UnpushedTask>,
+    /// See [`AttemptReport::trying`].
+    pub trying: Vec<Suspect>,
 }
 
 impl WorkerLeases {
@@ -155,6 +162,7 @@ pub struct TaskQueue {
     /// The positions in the streams that the job has left, by their [data ID](Plan::data).
     earlier_positions: BTreeMap<String, StreamPosition>,
     runs: Runs,
+    attempts: Attempts,
 }
 
 /// The fields of a task queue, for serialization. [`TaskQueue::from_parts`] validates them.
@@ -177,6 +185,7 @@ pub struct TaskQueueParts {
     pub stream: Option<StreamState>,
     pub earlier_positions: BTreeMap<String, StreamPosition>,
     pub runs: Runs,
+    pub attempts: Attempts,
 }
 
 /// A worker's progress report and request for tasks. `turn` increases with each request, so
@@ -211,6 +220,8 @@ pub struct Advance {
     pub validation: ValidationRequest,
     /// The worker's part in reading a stream.
     pub stream: StreamRequest,
+    /// The rows on which the worker has failed, or may fail.
+    pub attempts: AttemptReport,
 }
 
 /// How far a task has been trained.
@@ -309,6 +320,7 @@ impl TaskQueue {
             stream: plan.is_stream().then(StreamState::default),
             earlier_positions: BTreeMap::new(),
             runs: Runs::default(),
+            attempts: Attempts::default(),
             plan,
             generation,
             epoch: 0,
@@ -480,6 +492,7 @@ impl TaskQueue {
             self.abandoned = 0;
             self.next = 0;
             self.returned.clear();
+            self.attempts.suspects.clear();
             // Checkpoint schedules and progress displays derive the epoch from this total.
             self.totals.tasks = self.epoch * u64::from(plan.tasks);
         }
@@ -492,6 +505,7 @@ impl TaskQueue {
             return;
         }
         self.cut(&request.stream);
+        self.record_attempts(session, request);
         let started = self.started_limit(session, request);
         let mut completed = Vec::new();
         self.workers.update(session, |leases| {
@@ -516,6 +530,7 @@ impl TaskQueue {
         });
         for progress in &completed {
             self.complete(progress);
+            self.count_failed_records(progress);
             self.record_report(progress.position, &request.stream);
         }
         if request.leave {
@@ -524,6 +539,7 @@ impl TaskQueue {
         if !completed.is_empty() {
             self.raise_floor();
             self.forget_done_tasks();
+            self.attempts.suspects.retain(|suspect| suspect.task >= self.floor);
         }
         if !self.is_exhausted() && self.is_epoch_done() {
             self.epoch += 1;
@@ -566,6 +582,9 @@ impl TaskQueue {
                 || self.acceptable(&request.stream).is_some()
                 || (progresses && !self.is_exhausted())
                 || request.unpushed != leases.unpushed
+                || request.attempts.trying != leases.trying
+                || !request.attempts.failed.is_empty()
+                || request.attempts.acquitted.is_some()
                 || request.validation.schedule != leases.validates
                 || self.would_change_validation(session, &request.validation))
     }
@@ -704,6 +723,7 @@ impl TaskQueue {
             stream,
             earlier_positions,
             runs,
+            attempts,
         } = self.clone();
         let workers = workers.iter().map(|(session, leases)| (session, leases.clone())).collect();
         TaskQueueParts {
@@ -723,6 +743,7 @@ impl TaskQueue {
             stream,
             earlier_positions,
             runs,
+            attempts,
         }
     }
 
@@ -748,6 +769,7 @@ impl TaskQueue {
             stream,
             earlier_positions,
             runs,
+            attempts,
         } = parts;
         plan.validate()?;
         check_range("epoch", epoch, 0, plan.epochs)?;
@@ -766,6 +788,7 @@ impl TaskQueue {
         }
         check_range("returned", count as u64, 0, OUTSTANDING_MAX as u64)?;
         check_range("offsets", offsets.len() as u64, 0, OFFSETS_MAX as u64)?;
+        check_range("suspects", attempts.suspects.len() as u64, 0, SUSPECTS_MAX as u64)?;
         if offsets.keys().any(|position| !seen.contains(position)) {
             return Err(InvalidSpec::new("offsets", "a task is neither leased nor returned"));
         }
@@ -796,6 +819,7 @@ impl TaskQueue {
             stream,
             earlier_positions,
             runs,
+            attempts,
         })
     }
 }

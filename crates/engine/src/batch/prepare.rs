@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use downpour_core::protocol::marks::TaskStep;
+use downpour_core::protocol::task_queue::Suspect;
 use downpour_data::RowOrder;
 use downpour_features::{Encoded, Keys};
 use downpour_threads::DECODING;
@@ -26,6 +27,15 @@ pub(crate) struct BatchPlace {
     pub(crate) is_applied: bool,
 }
 
+/// The rows of a batch in its task, and how often they have failed.
+#[derive(Clone, Debug)]
+pub(crate) struct Trial {
+    pub(crate) suspect: Suspect,
+    /// Identifies the task's records, even in a job that was restored.
+    pub(crate) key: u64,
+    pub(crate) ends_task: bool,
+}
+
 /// A batch whose keys are deduplicated but whose embeddings have not been pulled yet.
 #[derive(Clone, Debug)]
 pub(crate) struct PreparedBatch {
@@ -37,6 +47,8 @@ pub(crate) struct PreparedBatch {
     pub(crate) progress: f32,
     /// The place of the batch in the job's tasks, if shards can recognize it.
     pub(crate) place: Option<BatchPlace>,
+    /// Set if the batch is from one of the job's tasks.
+    pub(crate) trial: Option<Box<Trial>>,
     /// Whether the batch counts in the progressive validation of a stream.
     pub(crate) is_scored: bool,
     pub(crate) order: RowOrder,
@@ -76,6 +88,7 @@ impl PreparedBatch {
             epoch: 0,
             progress: 0.0,
             place: None,
+            trial: None,
             is_scored: false,
             order: RowOrder::default(),
             keys,

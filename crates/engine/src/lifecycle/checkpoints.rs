@@ -71,6 +71,11 @@ pub struct Checkpointer {
 }
 
 impl Checkpointer {
+    /// Returns the URI of the configured location.
+    pub(crate) fn location(&self) -> Option<&str> {
+        self.options.as_ref().map(|checkpoints| checkpoints.to.as_str())
+    }
+
     /// Schedules periodic checkpoints, if configured. An identical existing schedule is left
     /// unchanged. Training loops call this when they start.
     ///

@@ -18,6 +18,15 @@ pub(crate) struct TaskRows {
     pub(crate) ends_task: bool,
     /// Whether all shards had applied these rows before a fault, so that they wait for no push.
     pub(crate) is_applied: bool,
+    /// Whether the rows are skipped because they have failed. No push covers them, but they count
+    /// only with a later one, which shows that the model works.
+    pub(crate) has_failed: bool,
+}
+
+impl TaskRows {
+    fn needs_push(&self) -> bool {
+        !self.is_applied && !self.has_failed
+    }
 }
 
 /// How a step has ended.
@@ -75,7 +84,7 @@ impl Ledger {
     fn cover(&mut self, mut held: usize) -> usize {
         let mut covered = self.waiting.len();
         let newest_first = self.waiting.iter().enumerate().rev();
-        for (position, _) in newest_first.filter(|(_, batch)| !batch.is_applied).take(held) {
+        for (position, _) in newest_first.filter(|(_, batch)| batch.needs_push()).take(held) {
             held -= 1;
             covered = position;
         }
@@ -91,7 +100,7 @@ impl Ledger {
         }
         let batches = Vec::from_iter(self.waiting.drain(..));
         let done = self.count(&batches);
-        self.released.extend(batches.into_iter().filter(|batch| !batch.is_applied));
+        self.released.extend(batches.into_iter().filter(TaskRows::needs_push));
         // Only a program that looks at its batches and never pushes gets beyond the limit.
         let ends = self.released.iter().enumerate().filter(|(_, batch)| batch.ends_task);
         if let Some((last_surplus, _)) = ends.rev().nth(UNPUSHED_MAX - 1) {
@@ -115,7 +124,7 @@ impl Ledger {
 
     /// Returns the number of whole tasks that wait for a push.
     pub(super) fn tasks_without_push(&self) -> usize {
-        let is_counted = |batch: &&TaskRows| batch.ends_task && !batch.is_applied;
+        let is_counted = |batch: &&TaskRows| batch.ends_task && batch.needs_push();
         self.released.iter().chain(&self.waiting).filter(is_counted).count()
     }
 

@@ -1,12 +1,14 @@
 //! What the loops of one process share.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use downpour_core::protocol::progress::JobProgress;
+use downpour_store::Location;
 use parking_lot::Mutex;
 
-use super::{KnownProgress, Ledger, Tasks};
+use super::{Failure, KnownProgress, Ledger, Tasks};
 use crate::Result;
 use crate::connection::{Connection, InFlight, InFlightGuard, with_session_error};
 use crate::events::Events;
@@ -24,6 +26,10 @@ pub(crate) struct TrainProgress {
 pub(crate) struct Loops {
     pub(super) connection: Connection,
     pub(super) events: Events,
+    /// The location of the job's checkpoints, if it is a directory.
+    pub(super) checkpoint_directory: Option<PathBuf>,
+    /// The loop that a failure of the program counts for.
+    latest: Mutex<Option<Arc<Tasks>>>,
     /// The sequence counter for task requests.
     pub(super) request_seq: Arc<AtomicU64>,
     /// Number of training steps that were handed out and have not finished.
@@ -38,8 +44,11 @@ pub(crate) struct Loops {
 }
 
 impl Loops {
-    pub(crate) fn new(connection: Connection, events: Events) -> Self {
+    pub(crate) fn new(connection: Connection, events: Events, checkpoints: Option<&str>) -> Self {
+        let location = checkpoints.and_then(|uri| Location::from_uri(uri).ok());
         Self {
+            checkpoint_directory: location.as_ref().and_then(Location::directory).map(Into::into),
+            latest: Mutex::default(),
             connection,
             events,
             request_seq: Arc::default(),
@@ -61,7 +70,22 @@ impl Loops {
         let mut all = self.tasks.lock();
         all.retain(|one| one.strong_count() > 0);
         all.push(Arc::downgrade(tasks));
+        *self.latest.lock() = Some(tasks.clone());
         self.active.guard()
+    }
+
+    /// See [`Job::report_failure`](crate::Job::report_failure).
+    pub(crate) fn report_failure(&self) -> Result<Failure> {
+        let Some(tasks) = self.latest.lock().clone() else { return Ok(Failure::Unrelated) };
+        let failure = tasks.fail();
+        self.connection.cluster().block_on(self.close())?;
+        tasks.report_failures(&self.connection);
+        Ok(failure)
+    }
+
+    pub(crate) fn has_too_many_failures(&self) -> bool {
+        let latest = self.latest.lock().clone();
+        latest.is_some_and(|tasks| tasks.has_too_many_failures())
     }
 
     /// Returns the ledger of a new loop, with the batches that ended loops on the same queue hold.

@@ -23,6 +23,7 @@ impl Tasks {
     /// Records a push outside of the loop's steps, which covers all batches but the latest `held`.
     /// Returns true if it has covered any.
     pub(crate) fn cover_unpushed(&self, connection: &Connection, held: usize) -> bool {
+        self.trials().lock().cover(u64::MAX, held);
         let has_covered = self.state().ledger.cover_released(held);
         // A lease loop that still runs reports this itself.
         if has_covered && self.is_closed() {
@@ -46,7 +47,7 @@ impl Tasks {
 
 /// Sends a further report of a loop that has left the queue. If it is lost, the queue keeps the
 /// tasks as unpushed, so nothing is skipped.
-fn report(connection: &Connection, request: v1::AdvanceTaskQueueRequest) {
+pub(super) fn report(connection: &Connection, request: v1::AdvanceTaskQueueRequest) {
     let job = connection.session().job().0;
     let session = connection.session().id().0;
     let request = v1::AdvanceTaskQueueRequest { job, session, validation: None, ..request };

@@ -18,9 +18,9 @@ use downpour_features::{Encoded, Schema};
 use tokio::sync::mpsc;
 
 use super::epoch_progress::EpochProgress;
-use crate::batch::{BatchPlace, PreparedBatch};
+use crate::batch::{BatchPlace, PreparedBatch, Trial};
 use crate::spec::{Layout, StreamSource};
-use crate::tasks::{KnownMarks, NextTask, ReadOptions, TaskMarks, TaskRows, Tasks};
+use crate::tasks::{KnownMarks, NextTask, ReadOptions, TaskMarks, TaskRows, TaskSuspects, Tasks};
 use crate::warnings::Warnings;
 use crate::{Error, Result};
 pub(crate) use known_inputs::KnownInputs;
@@ -161,7 +161,7 @@ impl Reader {
             if self.check.observe(&encoded) {
                 self.warnings.report(&self.check)?;
             }
-            self.batch(0, encoded, &order, None, None)?;
+            self.batch(0, encoded, &order, None, None, None)?;
         }
         Ok(())
     }
@@ -212,21 +212,52 @@ impl Reader {
         &self,
         shared: &Tasks,
         marks: &TaskMarks,
-        mut batch: TaskRows,
+        NextTask { epoch, position, .. }: NextTask,
+        Trial { suspect, ends_task, .. }: &Trial,
     ) -> std::result::Result<Option<BatchPlace>, ReaderExit> {
+        let mut batch = TaskRows {
+            epoch,
+            position,
+            rows: suspect.rows.clone(),
+            ends_task: *ends_task,
+            is_applied: false,
+            has_failed: suspect.is_skipped(),
+        };
         let place = shared.step_of(&batch).map(|step| marks.place_of(step));
         batch.is_applied = place.as_ref().is_some_and(|place| place.is_applied);
         let is_admitted = shared.admit_batch(batch, |stage| self.pause(stage));
         if is_admitted { Ok(place) } else { Err(ReaderExit::LoopEnded) }
     }
 
-    fn prepare(&self, encoded: Encoded) -> PreparedBatch {
-        if self.prefetches {
-            return PreparedBatch::new(&self.layout, encoded, self.started.get());
+    fn prepare(&self, encoded: Encoded, trial: Option<Trial>) -> PreparedBatch {
+        let trial = trial.map(Box::new);
+        if self.prefetches && trial.as_ref().is_none_or(|trial| !trial.suspect.is_skipped()) {
+            let prepared = PreparedBatch::new(&self.layout, encoded, self.started.get());
+            return PreparedBatch { trial, ..prepared };
         }
         let without_keys =
             PreparedBatch::new(&self.layout, encoded.empty_like(), self.started.get());
-        PreparedBatch { encoded, ..without_keys }
+        PreparedBatch { encoded, trial, ..without_keys }
+    }
+
+    /// Returns the parts in which a batch is trained, which has these `rows` of its task.
+    fn divide(
+        &self,
+        suspects: &TaskSuspects,
+        batch: Encoded,
+        rows: &Range<u64>,
+    ) -> Vec<(Encoded, Trial)> {
+        let first = rows.end - batch.slots() as u64;
+        let row_of_each = || {
+            let filled = (0..batch.slots()).filter(|slot| batch.gaps.binary_search(slot).is_err());
+            filled.map(|slot| first + slot as u64).collect()
+        };
+        let smallest = self.read_options.smallest_batch;
+        let parts = suspects.divide(rows, batch.rows(), row_of_each, smallest);
+        let cuts =
+            parts.iter().skip(1).map(|(_, trial)| (trial.suspect.rows.start - first) as usize);
+        let pieces = batch.cut_at(&Vec::from_iter(cuts));
+        pieces.into_iter().zip(parts).map(|((piece, _), (_, trial))| (piece, trial)).collect()
     }
 
     fn read_task(
@@ -238,9 +269,10 @@ impl Reader {
         shared: &Tasks,
         known: &mut KnownInputs,
     ) -> std::result::Result<(), ReaderExit> {
-        let NextTask { epoch, position, mut offset, .. } = task;
+        let NextTask { epoch, mut offset, .. } = task;
         reader.seek(task.origin().1, offset)?;
         let marks = marks.of(shared, task, None)?;
+        let suspects = shared.suspects(task, 0);
         let batch_size = self.read_options.batch_size;
         // In a regular task, every batch is full, except for the last one of a shuffle buffer.
         let is_aligned = |slot: u64| slot.is_multiple_of(batch_size as u64);
@@ -279,10 +311,12 @@ impl Reader {
             while let Some((piece, piece_end)) = pieces.next() {
                 let rows = offset..start + piece_end as u64;
                 offset = rows.end;
-                let ends_task = !has_more && pieces.peek().is_none();
-                let rows = TaskRows { epoch, position, rows, ends_task, is_applied: false };
-                let place = self.admit(shared, &marks, rows)?;
-                self.batch(epoch, piece, order, Some(shared), place)?;
+                let is_last = !has_more && pieces.peek().is_none();
+                for (part, mut trial) in self.divide(&suspects, piece, &rows) {
+                    trial.ends_task = is_last && trial.suspect.rows.end == rows.end;
+                    let place = self.admit(shared, &marks, task, &trial)?;
+                    self.batch(epoch, part, order, Some(shared), place, Some(trial))?;
+                }
             }
             offset = end;
             if !has_more {
@@ -298,6 +332,7 @@ impl Reader {
         order: &SplitOrder,
         shared: Option<&Tasks>,
         place: Option<BatchPlace>,
+        trial: Option<Trial>,
     ) -> std::result::Result<(), ReaderExit> {
         if encoded.rows() == 0 {
             return Ok(());
@@ -305,7 +340,7 @@ impl Reader {
         let progress =
             self.progress.borrow_mut().advance((epoch, encoded.rows()), &*self.dataset, shared)?;
         let order = order.of(&encoded);
-        let prepared = self.prepare(encoded);
+        let prepared = self.prepare(encoded, trial);
         self.send(ReaderEvent::Batch(PreparedBatch { epoch, progress, place, order, ..prepared }))
     }
 

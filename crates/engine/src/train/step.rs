@@ -33,7 +33,7 @@ use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, TableGradient};
 use crate::connection::{Connection, InFlight, with_session_error};
 use crate::job::Job;
 use crate::spec::{Layout, TableHandle};
-use crate::tasks::KnownProgress;
+use crate::tasks::{KnownProgress, Trials};
 use crate::variables::{DenseVariable, LrScales, Optimizers};
 use crate::{Error, NonFinite, Result};
 pub use deferred::DeferredPush;
@@ -69,6 +69,9 @@ pub struct Step {
     /// The progress through the data before this step, in epochs.
     pub(super) progress: f32,
     pub(super) place: Option<BatchPlace>,
+    /// The number of starts that the batch has cost.
+    pub(super) failures: u32,
+    is_from_task: bool,
     /// The records that the step's push names. By default, they are those of its batch.
     pub(super) covered: Covered,
     /// The number of batches, up to this one, that the step's push does not cover.
@@ -119,6 +122,7 @@ pub(crate) struct Context {
     pub(super) known_progress: Arc<Mutex<KnownProgress>>,
     /// The time that the current step has waited for further rows.
     pub(super) lookup_time: Mutex<Duration>,
+    pub(super) trials: Arc<Mutex<Trials>>,
 }
 
 /// A guard that reports the end of a step to the pipeline exactly once.
@@ -174,6 +178,7 @@ impl Context {
             pulled_rows: Mutex::default(),
             known_progress: job.loops().known_progress().clone(),
             lookup_time: Mutex::default(),
+            trials: Arc::default(),
             trains: metrics.is_some(),
             compresses: metrics.is_some() && job.network().choose_compression(),
             on_nonfinite: policy,
@@ -234,7 +239,7 @@ impl Context {
     fn reject(&self, source: GradientSource, name: &str, loss: f64) -> Result<()> {
         let fault =
             NonFinite { name: name.into(), loss, clock: source.clock, batch: source.batch.clone() };
-        self.on_nonfinite.decide(fault, &self.metrics)
+        self.on_nonfinite.decide(fault, &self.metrics).inspect_err(|_| self.trials.lock().reject())
     }
 
     /// Takes what belongs to the current step, and would change with the next one.
@@ -405,6 +410,7 @@ impl Step {
             epoch,
             progress,
             place,
+            trial,
             is_scored,
             order,
             keys,
@@ -442,6 +448,8 @@ impl Step {
             progress,
             covered: Covered::new(std::slice::from_ref(&place)),
             place,
+            is_from_task: trial.is_some(),
+            failures: trial.map_or(0, |trial| trial.suspect.failures),
             held: 0,
             unseen_pushes,
             is_scored,
@@ -564,10 +572,18 @@ impl Step {
     /// [`Error::NonFinite`] or returns false, in which case the step must be dropped.
     pub fn check_loss(&self, loss: f64) -> Result<bool> {
         let checked = self.guard.context.check_loss(self.source(), loss);
-        if !loss.is_finite() {
+        if !loss.is_finite() && !self.leaves_round(&checked) {
             self.report_overflow(Vec::new())?;
         }
         self.guard.span.check(checked)
+    }
+
+    /// Returns true if the round goes on without this step. The batch of a failed step returns to
+    /// the job, but those of the other members would be lost if they skipped their steps too. The
+    /// ranks of a process group all fail together.
+    fn leaves_round<T>(&self, outcome: &Result<T>) -> bool {
+        let is_shared = self.is_from_task && !self.context().session.is_in_group();
+        outcome.is_err() && self.is_in_fixed_round && is_shared
     }
 
     /// Returns true if the step is in a round that waits for all of its members, as in `sync` mode.
@@ -676,11 +692,12 @@ impl Step {
         let ending = context.end_step();
         let push =
             context.check(self.source(), ending, loss.into(), table_gradients, dense_gradients);
-        if !matches!(push, Ok(Some(_))) {
+        if !matches!(push, Ok(Some(_))) && !self.leaves_round(&push) {
             self.report_overflow(buffers)?;
         }
         match self.guard.span.check(push)? {
             Some(push) => {
+                context.trials.lock().cover(self.number, self.held);
                 let push = context.cover(push, self.covered, self.covered_samples);
                 self.guard.push(Push { held: self.held, ..push });
             }

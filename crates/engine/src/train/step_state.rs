@@ -218,6 +218,7 @@ impl StepState {
         self.backlog = self.backlog.followed_by(look_ahead);
         self.tasks = steps.tasks.as_ref().map(|(tasks, _)| tasks.clone());
         self.tasks.iter().for_each(|tasks| tasks.defer_skipped_steps());
+        steps.context.trials.lock().set_look_ahead(look_ahead.unwrap_or(0));
     }
 
     /// Waits for the next batch of the training loader. If the previous one was not pushed, its
@@ -364,19 +365,6 @@ impl StepState {
             self.backlog.withhold();
             self.places.pop_back();
         }
-    }
-
-    /// Counts the current batch of a stream as malformed, and says which records it has. It stays
-    /// with the job until a later step is pushed.
-    pub fn reject_batch(&mut self) -> String {
-        self.withhold_batch();
-        let Some(step) = &self.step else { return String::new() };
-        if let Some((tasks, place)) = self.tasks.as_ref().zip(step.place.as_ref()) {
-            tasks.report_block(place.step.task as u32, 0, step.batch().rows() as u64, 0);
-        }
-        let mut batch = step.batch().clone();
-        batch.origins.sort_by(|one, other| (&one.split, one.row).cmp(&(&other.split, other.row)));
-        downpour_data::describe_rows(&batch)
     }
 
     /// Records that the program gets an earlier batch again, because the data has ended during a
@@ -766,7 +754,8 @@ impl StepState {
     /// variables that will get one.
     ///
     /// Returns `None`, and changes nothing, without a loader's step. It also does so in a job with
-    /// momentum, which one missed step can make diverge.
+    /// momentum, which one missed step can make diverge, and for a batch that has failed before,
+    /// whose next failure must not count for the following batch.
     ///
     /// # Errors
     /// Fails if the program fetches ahead without having declared it.
@@ -776,7 +765,8 @@ impl StepState {
         samples: u64,
         trained: impl Iterator<Item = VariableId>,
     ) -> Result<Option<DeferredPush>> {
-        if self.step.as_ref().is_none_or(|step| step.context().has_momentum()) {
+        if self.step.as_ref().is_none_or(|step| step.failures > 0 || step.context().has_momentum())
+        {
             return Ok(None);
         }
         let batches = self.end_step(computation, samples, trained)?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use downpour_core::hash::mix64;
 use downpour_core::protocol::claims::Work;
+use downpour_core::protocol::task_queue::SKIPPED_FROM;
 use downpour_core::protocol::task_queue::STATE_BYTES_MAX;
 use downpour_core::setting::Setting;
 use downpour_features::Schema;
@@ -215,6 +216,9 @@ impl Steps {
     pub fn next_event(&mut self) -> Result<Option<Event>> {
         let (event, validator) = loop {
             let event = self.wait_for_event()?;
+            if matches!(&event, Some(Event::Step(step)) if step.failures >= SKIPPED_FROM) {
+                continue;
+            }
             let Some(validator) = &mut self.validator else {
                 // An evaluation must leave the scale of the loop around it unchanged.
                 if self.context.trains {

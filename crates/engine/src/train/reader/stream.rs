@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
+use downpour_core::hash::salt;
+use downpour_core::protocol::task_queue::DIVIDED_FROM;
 use downpour_core::setting::Setting;
 use downpour_data::stream::{Block, Content, Record};
 use downpour_data::{LabelUse, RowOrder, permutation};
@@ -13,7 +15,7 @@ use downpour_features::{Objective, Origin, Schema};
 use super::{KnownInputs, Reader, ReaderEvent, ReaderExit, batch_rows};
 use crate::batch::PreparedBatch;
 use crate::spec::{StreamSource, wait_for_source};
-use crate::tasks::{KnownMarks, NextTask, StreamTask, TaskRows, Tasks};
+use crate::tasks::{KnownMarks, NextTask, ReadOptions, StreamTask, Tasks};
 use crate::{Error, Result};
 
 /// The most rows that are shuffled together. The steps of stored tasks depend on it.
@@ -142,13 +144,14 @@ impl<'a> StreamReader<'a> {
     }
 
     fn read_task(&mut self, task: NextTask) -> std::result::Result<(), ReaderExit> {
-        let NextTask { epoch, position, offset, .. } = task;
+        let NextTask { position, offset, .. } = task;
         let fetch = match self.prefetched.take().filter(|fetch| fetch.task.position == position) {
             Some(fetch) => fetch,
             None => self.fetch(position)?.ok_or(ReaderExit::LoopEnded)?,
         };
         let is_scored = self.tasks.definition(position).is_some_and(|task| !task.is_replay);
-        let batch_size = self.reader.read_options.batch_size;
+        let ReadOptions { batch_size, smallest_batch, .. } = self.reader.read_options;
+        let suspects = self.tasks.suspects(task, salt(&fetch.task.records));
         let marks = self.marks.of(self.tasks, task, fetch.task.origin)?;
         let mut has_batches = false;
         let mut next = self.next_rows(&fetch)?;
@@ -170,30 +173,33 @@ impl<'a> StreamReader<'a> {
                 (batch, unread) = unread.split_at(batch_rows(available, batch_size));
                 let block_end = slots_before + block.records.len() as u64;
                 let end = unread.first().map_or(block_end, |&row| slot(row)).min(mark);
-                let encoded = block.rows.select(&self.reader.layout.schema, batch);
-                let rows = start..end;
-                let ends_task = unread.is_empty() && next.is_none();
-                let rows = TaskRows { epoch, position, rows, ends_task, is_applied: false };
-                let mut place = self.reader.admit(self.tasks, &marks, rows)?;
-                if is_scored {
-                    self.tasks.expect_scores()?;
+                let is_last = unread.is_empty() && next.is_none();
+                let row_of_each = || batch.iter().map(|&row| slot(row)).collect();
+                let parts =
+                    suspects.divide(&(start..end), batch.len(), row_of_each, smallest_batch);
+                for (part, mut trial) in parts {
+                    let part = &batch[part];
+                    trial.ends_task = is_last && trial.suspect.rows.end == end;
+                    let encoded = block.rows.select(&self.reader.layout.schema, part);
+                    let mut place = self.reader.admit(self.tasks, &marks, task, &trial)?;
+                    // Pieces are slow to score, and the model may have seen them.
+                    let is_scored = is_scored && trial.suspect.failures < DIVIDED_FROM;
+                    if is_scored {
+                        self.tasks.expect_scores()?;
+                    }
+                    let locate = |&row: &usize| {
+                        RowOrder::position(position.into(), slots_before + indices[row] as u64)
+                    };
+                    let positions = part.iter().map(locate).collect();
+                    let data = place.as_ref().map_or(0, |place| place.step.run);
+                    let order = RowOrder { data, positions };
+                    if let Some(place) = &mut place {
+                        place.step = fetch.task.at_origin(place.step);
+                    }
+                    let prepared = self.reader.prepare(encoded, Some(trial));
+                    let prepared = PreparedBatch { place, is_scored, order, ..prepared };
+                    self.reader.send(ReaderEvent::Batch(prepared))?;
                 }
-                let locate = |&row: &usize| {
-                    RowOrder::position(position.into(), slots_before + indices[row] as u64)
-                };
-                let positions = batch.iter().map(locate).collect();
-                let data = place.as_ref().map_or(0, |place| place.step.run);
-                let order = RowOrder { data, positions };
-                if let Some(place) = &mut place {
-                    place.step = fetch.task.at_origin(place.step);
-                }
-                let prepared = self.reader.prepare(encoded);
-                self.reader.send(ReaderEvent::Batch(PreparedBatch {
-                    place,
-                    is_scored,
-                    order,
-                    ..prepared
-                }))?;
                 start = end;
                 has_batches = true;
             }

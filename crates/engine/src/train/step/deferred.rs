@@ -72,7 +72,8 @@ impl DeferredPush {
         context.missing_pushes.fetch_sub(1, Ordering::Relaxed);
         match push {
             Some(push) => {
-                let Step { covered, held, guard, .. } = step;
+                let Step { covered, held, guard, number, .. } = step;
+                context.trials.lock().cover(number, held);
                 guard.push(Push { covered, held, trained: Some(trained), ..push });
             }
             None => step.guard.span.fail(NOT_FINITE),
