@@ -106,6 +106,8 @@ const OMITTED_IF_UNSET: &[&str] = &[
     "StreamTask.cut_ms",
     "StreamTask.origin",
     "TaskQueueRecord.runs",
+    "Runs.names",
+    "Runs.plans",
     "ClaimRecord.claimants",
     "ClaimRecord.completions",
     "Variable.history",

@@ -331,7 +331,7 @@ pub(super) async fn worker(shared: Arc<Shared>, number: u32) -> Result<()> {
 async fn open(connection: &Connection, number: u32, seen: &AtomicU64) -> Result<(u64, u64)> {
     let spec = &connection.shared.spec;
     for _ in 0..STATUS_READS {
-        let request = v1::GetClusterRequest { brief_job: spec.name.clone(), with_sessions: false };
+        let request = v1::GetClusterRequest { brief_job: spec.name.clone(), ..Default::default() };
         call!(connection, Other, get_cluster, request).await?;
     }
     let request = v1::CreateJobRequest { spec: Some(spec.into()) };

@@ -71,7 +71,7 @@ impl Service {
                 life: job.life.clone(),
                 cluster: cluster.id,
                 claims: convert::lifecycle::claim_records(&job.claims.without_claimants()),
-                runs: task_queue.map(|task_queue| task_queue.runs().into()),
+                run: request.run.and_then(|query| cluster.run_status(job, query)),
                 ..summary(job, task_queue, &liveness)
             };
             if job.view.requests.restore.is_some() {

@@ -22,7 +22,8 @@ use super::jobs::check_version;
 use super::locations::digest;
 use super::lost::{RollbackProgress, is_lost};
 use super::size::{
-    JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, property_bytes, saved_claims_bytes, task_queue_bytes,
+    JOB_BYTES, SHARD_BYTES, VARIABLE_BYTES, grown_task_queue_bytes, property_bytes,
+    saved_claims_bytes,
 };
 use super::{DenseInit, Job, Outcome, Rejection, Reply, State};
 use crate::state::command::JobRestore;
@@ -263,7 +264,7 @@ impl State {
         let replaced = same.map(|job| job.view.job);
         self.check_pinned(&CheckpointRef::new(&request.uri, &*request.job, &*request.checkpoint))?;
         let shards = spec.shards as usize;
-        let tasks = task_queue.as_ref().map_or(0, |task_queue| task_queue_bytes(task_queue.plan()));
+        let tasks = task_queue.as_ref().map_or(0, grown_task_queue_bytes);
         self.check_size_limit(
             JOB_BYTES
                 + shards * SHARD_BYTES

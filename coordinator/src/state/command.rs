@@ -25,7 +25,9 @@ use downpour_core::id::{
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec, check_name, check_range};
 use downpour_core::protocol::claims::Action;
 use downpour_core::protocol::consistency::{Consistency, Mode};
-use downpour_core::protocol::task_queue::{Advance, Plan, StreamChange, StreamSettings, TaskQueue};
+use downpour_core::protocol::task_queue::{
+    Advance, Plan, StreamChange, StreamSettings, TaskQueue, Visit,
+};
 use downpour_proto::convert::{self, clock};
 use downpour_proto::{Invalid, v1};
 use prost::Message;
@@ -39,7 +41,7 @@ use lifecycle::{ClaimTurn, ReplaceJob, Replacement};
 pub use restoring::{JobRestore, RestoreJob};
 use saving::{BeginCheckpoint, CheckpointEnd, CheckpointStart, EndCheckpoint, UpdateLocation};
 
-/// Maximum size of an encoded command, in bytes.
+/// Maximum size of an encoded command, in bytes. One that restores a job may be larger.
 pub const COMMAND_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of variables in one request. An empty variable is two bytes encoded but much
 /// larger once decoded.
@@ -332,11 +334,15 @@ impl Body {
         if let Body::DefineVariables(request) = &self {
             check_range("variables", request.variables.len() as u64, 0, VARIABLES_MAX)?;
         }
+        // These hold a checkpoint's task queue too, with all of its runs.
+        let restores =
+            matches!(self, Body::RestoreJob(_) | Body::Rollback(_) | Body::ReplaceJob(_));
+        let limit = if restores { 3 * COMMAND_BYTES_MAX } else { COMMAND_BYTES_MAX };
         let Origin { at_ms, caller, protocol_version } = origin;
         let logged = LoggedCommand { body: Some(self), at_ms, caller, protocol_version };
         let bytes = logged.encoded_len();
-        if bytes > COMMAND_BYTES_MAX {
-            let problem = format!("is {bytes} bytes, but the limit is {COMMAND_BYTES_MAX}");
+        if bytes > limit {
+            let problem = format!("is {bytes} bytes, but the limit is {limit}");
             return Err(Invalid::new("request", problem));
         }
         let bytes = logged.encode_to_vec();
@@ -420,7 +426,7 @@ pub enum Command {
     /// Closes a session for the given reason, or at an operator's request if there is none.
     EvictSession(JobId, SessionId, Option<String>),
     /// Defines the job's task queue from a worker's plan, and its visit to that plan.
-    DefineTaskQueue(JobId, SessionId, Plan, Option<u64>, StreamSettings),
+    DefineTaskQueue(JobId, SessionId, Plan, Option<Visit>, StreamSettings),
     /// Applies a session's request about a claim.
     AdvanceClaim(ClaimTurn, Action),
     /// Evicts the holder of a claim, if this is still its latest request.
@@ -661,12 +667,14 @@ impl TryFrom<Body> for Command {
                     limits,
                     start,
                     visit,
+                    name,
                 } = request;
                 let start = start.map(TryInto::try_into).transpose()?;
                 let limits = limits.map(TryInto::try_into).transpose()?;
                 let plan = plan.ok_or_else(|| Invalid::new("plan", "is required"))?.try_into()?;
                 let settings = StreamSettings { limits, start };
-                Command::DefineTaskQueue(job(id)?, session(one)?, plan, nonzero(visit), settings)
+                let visit = nonzero(visit).map(|number| Visit { number, name });
+                Command::DefineTaskQueue(job(id)?, session(one)?, plan, visit, settings)
             }
             Body::AdvanceClaim(request) => {
                 Command::AdvanceClaim((&request).try_into()?, request.try_into()?)

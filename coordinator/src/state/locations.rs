@@ -8,7 +8,8 @@ use prost::Message as _;
 use super::{Cluster, Job, Outcome, Reply, State};
 use crate::state::command::saving::{LocationChange, UpdateLocation};
 
-/// Maximum number of locations that a job remembers. Each export may use a temporary one.
+/// The number of locations from which a job forgets unused ones. Each export may use a temporary
+/// one.
 const LOCATIONS_MAX: usize = 8;
 
 impl State {
@@ -65,15 +66,16 @@ impl Job {
             Some(position) => locations.remove(position),
             None => v1::CheckpointLocation { uri: uri.into(), ..Default::default() },
         };
-        if locations.len() == LOCATIONS_MAX {
-            // A job that forgot a location could take it from its successor, so these stay longest.
-            let scheduled = schedule.as_ref().map(|schedule| &schedule.uri);
-            let restored = self.view.requests.restore.as_ref().map(|restore| &restore.uri);
-            let unused = (0..LOCATIONS_MAX).rev().min_by_key(|&position| {
-                let other = &locations[position];
-                ([scheduled, restored].contains(&Some(&other.uri)), other.taken_over)
-            });
-            locations.remove(unused.unwrap_or_default());
+        // A job that forgot a location could take it from its successor, so these stay.
+        let scheduled = schedule.as_ref().map(|schedule| &schedule.uri);
+        let restored = self.view.requests.restore.as_ref().map(|restore| &restore.uri);
+        let is_unused = |other: &v1::CheckpointLocation| {
+            !other.taken_over && ![scheduled, restored].contains(&Some(&other.uri))
+        };
+        if locations.len() >= LOCATIONS_MAX
+            && let Some(unused) = locations.iter().rposition(is_unused)
+        {
+            locations.remove(unused);
         }
         locations.insert(0, location);
         &mut locations[0]

@@ -4,8 +4,8 @@ use downpour_core::cluster::attachment::AttachmentsInUse;
 use downpour_core::cluster::checkpoint::Rollback;
 use downpour_core::protocol::claims::{Claim, Claims, Work};
 use downpour_core::protocol::task_queue::{
-    CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, OUTSTANDING_MAX, Plan, RUNS_MAX,
-    SUSPECTS_MAX,
+    CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, OUTSTANDING_MAX, Plan, SUSPECTS_MAX,
+    TaskQueue,
 };
 use prost::Message as _;
 
@@ -31,7 +31,9 @@ const REQUEST_BYTES: usize = 320;
 const PROPERTY_BYTES: usize = 16;
 /// Bytes of a rolled-back shard, in the rollback request and in the rollback progress.
 const ROLLBACK_SHARD_BYTES: usize = 30;
-const TASK_QUEUE_BYTES: usize = 528 + RUNS_MAX * size_of::<u64>();
+const TASK_QUEUE_BYTES: usize = 560;
+/// Bytes of a run, with its name and its plan.
+pub(super) const RUN_BYTES: usize = 3 * size_of::<u64>();
 /// Bytes of a stream. The margin is for the last proposal and the quality windows.
 const STREAM_BYTES: usize = CURSOR_BYTES_MAX + DEFINITIONS_BYTES_MAX + (96 << 10);
 /// Bytes of a leased task, which in the worst case is a range of its own.
@@ -60,6 +62,14 @@ pub(super) fn task_queue_bytes(plan: &Plan) -> usize {
         + OUTSTANDING_MAX.min(tasks) * TASK_BYTES
         + OFFSETS_MAX.min(tasks) * OFFSET_BYTES
         + if plan.is_stream() { STREAM_BYTES } else { 0 }
+}
+
+/// Like [`task_queue_bytes`], with all that the queue has gathered.
+pub(super) fn grown_task_queue_bytes(task_queue: &TaskQueue) -> usize {
+    task_queue_bytes(task_queue.plan())
+        + task_queue.validation().text_bytes()
+        + task_queue.earlier_position_bytes()
+        + task_queue.runs().count() * RUN_BYTES
 }
 
 /// Bytes of a claim, excluding its texts, parts and claimants.
@@ -125,11 +135,7 @@ impl State {
                 .cluster
                 .task_queues
                 .values()
-                .map(|one| {
-                    task_queue_bytes(one.plan())
-                        + one.validation().text_bytes()
-                        + one.earlier_position_bytes()
-                })
+                .map(|one| grown_task_queue_bytes(one))
                 .sum::<usize>()
     }
 

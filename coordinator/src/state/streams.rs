@@ -6,7 +6,7 @@ use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::quality::{Candidate, Quality};
 use downpour_core::protocol::task_queue::{
     DEFINITIONS_BYTES_MAX, Plan, StreamChange, StreamSettings, StreamState, TASK_OVERHEAD_BYTES,
-    TaskQueue,
+    TaskQueue, Visit,
 };
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::v1;
@@ -15,7 +15,7 @@ use super::{Cluster, Job, Outcome, Rejection, Reply, State};
 
 impl Job {
     /// Returns the open checkpoint while further pushes can still get into its files.
-    fn unsaved_checkpoint(&self) -> Option<&v1::OpenCheckpoint> {
+    pub(super) fn unsaved_checkpoint(&self) -> Option<&v1::OpenCheckpoint> {
         self.checkpoints.open.as_ref().filter(|open| open.saved.len() < self.view.shards.len())
     }
 
@@ -83,10 +83,17 @@ impl State {
         id: JobId,
         session: SessionId,
         plan: Plan,
-        visit: Option<u64>,
+        visit: Option<Visit>,
         StreamSettings { limits, start }: StreamSettings,
     ) -> Outcome {
-        let run_before = self.cluster.task_queues.get(&id).map(|task_queue| task_queue.run());
+        let known = self.cluster.task_queues.get(&id);
+        let run_before = known.map(|task_queue| task_queue.run());
+        let joined = known.filter(|task_queue| task_queue.plan().data == plan.data);
+        if joined.zip(start.as_ref()).is_some_and(|(queue, start)| !queue.has_room_for(start)) {
+            let problem = "the job cannot skip both its own ranges of the stream and those of its \
+                           warm start; replace its own by one that covers them";
+            return Err(Rejection::FailedPrecondition(problem.into()));
+        }
         let reply = self.enter_run(id, session, plan, visit)?;
         let task_queue = &self.cluster.task_queues[&id];
         let Some(Quality { limits: before, breach, .. }) =

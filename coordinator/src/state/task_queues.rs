@@ -5,14 +5,19 @@ use std::sync::Arc;
 
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::model::spec::Variable;
+use downpour_core::protocol::marks;
 use downpour_core::protocol::task_queue::{
-    Advance, CURSOR_BYTES_MAX, Plan, TaskQueue, unversioned,
+    Advance, CURSOR_BYTES_MAX, Plan, RUNS_MAX, RunKey, TaskQueue, Visit, unversioned,
 };
 use downpour_proto::v1;
 use prost::Message as _;
 
-use super::size::task_queue_bytes;
+use super::size::{RUN_BYTES, task_queue_bytes};
 use super::{Cluster, Job, Outcome, Rejection, Reply, State};
+
+/// The number of runs that may begin while a checkpoint is saved. A shard that is saved last must
+/// still have the marks of all of them.
+const UNSAVED_RUNS_MAX: usize = marks::RUNS_MAX * 3 / 4;
 
 impl State {
     /// Defines the job's task queue and lists its run, unless the job has moved on from that run.
@@ -21,12 +26,23 @@ impl State {
         id: JobId,
         session: SessionId,
         plan: Plan,
-        visit: Option<u64>,
+        visit: Option<Visit>,
     ) -> Outcome {
         check_worker(self.job(id)?, session)?;
-        let known = self.cluster.task_queues.get(&id).zip(visit);
-        if known.is_some_and(|(task_queue, visit)| task_queue.has_moved_past(&plan, visit)) {
-            return Err(Rejection::Conflict("the job has moved on from this data".into()));
+        if let Some((task_queue, visit)) = self.cluster.task_queues.get(&id).zip(visit) {
+            if task_queue.has_moved_past(&plan, visit.number) {
+                return Err(Rejection::Conflict("the job has moved on from this data".into()));
+            }
+            let key = plan.run_key(visit.number);
+            if !task_queue.runs().has_room_for(key) {
+                return Err(Rejection::FailedPrecondition(format!(
+                    "the job has trained on {RUNS_MAX} datasets, and cannot remember another; \
+                     warm-start a new job from its checkpoint, which skips them too"
+                )));
+            }
+            if task_queue.runs().current != Some(key) {
+                self.check_size_limit(RUN_BYTES)?;
+            }
         }
         let reply = self.define_task_queue(id, plan)?;
         if let Some((task_queue, visit)) = self.cluster.task_queues.get_mut(&id).zip(visit) {
@@ -163,6 +179,22 @@ impl State {
 }
 
 impl Cluster {
+    /// Answers a worker's question about the job's runs.
+    pub(crate) fn run_status(&self, job: &Job, query: v1::RunQuery) -> Option<v1::RunStatus> {
+        let runs = self.task_queues.get(&job.view.job)?.runs();
+        let key = query.run.map(RunKey);
+        let awaits_checkpoint = job.unsaved_checkpoint().is_some_and(|open| {
+            let captured = open.task_queue.as_ref().and_then(|record| record.runs.as_ref());
+            runs.left.len() >= captured.map_or(0, |saved| saved.left.len()) + UNSAVED_RUNS_MAX
+        });
+        Some(v1::RunStatus {
+            is_left: key.is_some_and(|key| runs.left.contains(&key)),
+            is_current: key.is_some() && key == runs.current,
+            plan: query.name.and_then(|name| runs.plans.get(&name)).map(|plan| plan.0),
+            awaits_checkpoint,
+        })
+    }
+
     /// Returns the task queue as a checkpoint stores it, without leases.
     pub(super) fn captured_task_queue(&self, id: JobId) -> Option<v1::TaskQueueRecord> {
         let task_queue = self.task_queues.get(&id)?;

@@ -222,7 +222,7 @@ async fn brief_status_lists_only_shards_without_a_live_primary() {
     let mut events = watch(&group, 1, 0).await;
     while next(&mut events).await.nodes.iter().all(|node| node.alive) {}
     job.shards.retain(|route| route.primary != Some(healthy));
-    let request = v1::GetClusterRequest { brief_job: "ctr".into(), with_sessions: false };
+    let request = v1::GetClusterRequest { brief_job: "ctr".into(), ..Default::default() };
     let brief = group.client(1).get_cluster(request).await.unwrap().into_inner();
     assert_eq!((brief.jobs.len(), brief.nodes.len(), job.shards.len()), (1, 0, 2));
     assert_eq!(brief.jobs[0].view, Some(v1::JobView { sessions: None, ..job }));

@@ -30,7 +30,7 @@ use downpour_client::{Coordinators, Error as ClientError, RejectionKind, Session
 use downpour_core::id::SessionId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::roster::Stage;
-use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan, UNPUSHED_MAX, task_number};
+use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan, UNPUSHED_MAX, Visit, task_number};
 use downpour_core::setting::Setting;
 use downpour_data::{Dataset, TaskLayout};
 use downpour_proto::v1;
@@ -230,7 +230,7 @@ impl Tasks {
         loops: &Loops,
         read_options: &ReadOptions,
         source: TaskSource<'_>,
-        visit: Option<u64>,
+        visit: Option<Visit>,
         validation: Option<ValidationPlan>,
         check: impl FnOnce(&v1::JobStatus, &Plan) -> Result<()>,
     ) -> Result<(Arc<Self>, StartPosition)> {

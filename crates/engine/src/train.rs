@@ -40,6 +40,7 @@ use std::time::{Duration, Instant};
 
 use downpour_client::DenseCache;
 use downpour_core::protocol::progress::JobProgress;
+use downpour_core::protocol::task_queue::Visit;
 use downpour_data::{CheckOptions, DataCheck};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
@@ -94,7 +95,7 @@ pub struct TrainBuilder {
     log_every: Every,
     restart_schedule: bool,
     /// How often the program has turned to this data, if [`Passes`] counts that.
-    visit: Option<u64>,
+    visit: Option<Visit>,
 }
 
 /// The options of a loop that do not depend on where its batches come from.

@@ -5,8 +5,9 @@
 //! engine sends the changes.
 //!
 //! The record of the model is [`DESCRIPTION`] with [`GRAPH`]. That of the data is [`TRAINING_DATA`]
-//! with [`RUN_FILES`], [`INVENTORY`] and [`INHERITED_POSITIONS`]. Each has one small property,
-//! which changes by compare-and-set. The others are attachments, which need a property each.
+//! with [`RUN_FILES`], [`INVENTORY`], [`INHERITED_POSITIONS`] and [`INHERITED_RUNS`]. Each has one
+//! small property, which changes by compare-and-set. The others are attachments, which need a
+//! property each.
 //!
 //! The properties are statics, because a constant would compile its parser into every user.
 
@@ -25,7 +26,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::graph::Graph;
-use crate::training_data::{FileIds, TrainingData};
+use crate::training_data::{FileIds, InheritedRuns, TrainingData};
 use crate::{Error, ModelSpec, Result};
 
 /// What the weights mean. It changes only by compare-and-set, so of two workers with different
@@ -62,6 +63,12 @@ pub static INHERITED_POSITIONS: Attached<Vec<v1::StreamPosition>> = Attached {
     key: "inherited-positions",
     decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
     encode: |positions| serde_json::to_vec(positions).expect("positions serialize to JSON"),
+};
+/// The data that the source of the job's warm start, and its own sources, had trained on.
+pub static INHERITED_RUNS: Attached<InheritedRuns> = Attached {
+    key: "inherited-runs",
+    decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
+    encode: |runs| serde_json::to_vec(runs).expect("runs serialize to JSON"),
 };
 /// The files that the current run started with.
 pub static RUN_FILES: Attached<FileIds> =

@@ -1,12 +1,11 @@
 //! What a job records about the data that it has been trained on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::protocol::task_queue::{RunKey, TaskQueue};
 use serde::{Deserialize, Serialize};
 
-/// The number of datasets that a job knows by their paths. Every manifest repeats them.
-const PHASES_MAX: usize = 64;
-/// Maximum length of [`TrainingData::paths`] as JSON, for the same reason.
+/// Maximum length of [`TrainingData::paths`] as JSON. Every manifest repeats them.
 const PATHS_BYTES_MAX: usize = 32 << 10;
 
 /// The value of [`TRAINING_DATA`](crate::properties::TRAINING_DATA).
@@ -19,20 +18,6 @@ pub struct TrainingData {
     /// The tables of the current run as `PATH@vVERSION`, for people to read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<String>,
-    /// The latest datasets that the model was trained on, oldest first.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub phases: Vec<Phase>,
-}
-
-/// Says which data a program's paths stood for, so that a worker can skip it without opening it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Phase {
-    /// A hash of the paths and the shuffle's seed.
-    pub name: u64,
-    /// The [ID](downpour_core::protocol::task_queue::order_id) of the data and its order.
-    pub plan: String,
-    /// Whether the source of the job's warm start has trained it.
-    pub is_inherited: bool,
 }
 
 impl TrainingData {
@@ -42,20 +27,52 @@ impl TrainingData {
             |paths: &Vec<String>| serde_json::json!(paths).to_string().len() <= PATHS_BYTES_MAX;
         self.paths = paths.filter(fits);
     }
+}
 
-    /// Returns the phase with this [name](Phase::name).
-    #[must_use]
-    pub fn phase(&self, name: u64) -> Option<&Phase> {
-        self.phases.iter().find(|phase| phase.name == name)
+/// The value of [`INHERITED_RUNS`](crate::properties::INHERITED_RUNS). Its numbers are those of
+/// [`Runs`](downpour_core::protocol::task_queue::Runs).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InheritedRuns {
+    left: BTreeSet<u64>,
+    /// The run on files that the model ended with, if it was finished.
+    last: Option<u64>,
+    plans: BTreeMap<u64, u64>,
+    /// Whether the model ended on a stream.
+    pub is_on_stream: bool,
+}
+
+impl InheritedRuns {
+    /// Adds the runs of the job that had inherited these.
+    pub fn extend(&mut self, queue: &TaskQueue) {
+        let runs = queue.runs();
+        self.left.extend(self.last.take());
+        self.left.extend(runs.left.iter().map(|key| key.0));
+        self.plans.extend(runs.plans.iter().map(|(name, plan)| (*name, plan.0)));
+        self.is_on_stream = queue.stream().is_some();
+        if let Some(RunKey(current)) = runs.current {
+            self.left.remove(&current);
+            self.last = (queue.is_finished() && !self.is_on_stream).then_some(current);
+        }
     }
 
-    /// Adds a phase, in place of a different one of its name.
-    pub fn add_phase(&mut self, phase: Phase) {
-        if !self.phases.contains(&phase) {
-            self.phases.retain(|earlier| earlier.name != phase.name);
-            self.phases.push(phase);
-            self.phases.drain(..self.phases.len().saturating_sub(PHASES_MAX));
-        }
+    /// Returns true if the model has moved on from any data.
+    #[must_use]
+    pub fn has_history(&self) -> bool {
+        !self.left.is_empty()
+    }
+
+    /// Returns the first run of the plan that `name` stood for.
+    #[must_use]
+    pub fn plan(&self, name: u64) -> Option<RunKey> {
+        self.plans.get(&name).copied().map(RunKey)
+    }
+
+    /// Returns true if a new job skips `run`. It skips the model's last data only `in_history`,
+    /// which is right after it has skipped earlier data. A program that begins with the last data
+    /// means to train the new model on it.
+    #[must_use]
+    pub fn skips(&self, run: RunKey, in_history: bool) -> bool {
+        self.left.contains(&run.0) || (in_history && self.last == Some(run.0))
     }
 }
 
@@ -114,10 +131,5 @@ mod tests {
         assert!(data.paths.is_some());
         data.set_paths(Some(vec!["x".repeat(PATHS_BYTES_MAX)]));
         assert_eq!(data.paths, None);
-        let phase = |name, plan: &str| Phase { name, plan: plan.into(), is_inherited: false };
-        (0..100).for_each(|name| data.add_phase(phase(name, "first")));
-        data.add_phase(phase(50, "second"));
-        assert_eq!(data.phases.len(), PHASES_MAX);
-        assert_eq!((data.phase(35), data.phase(50)), (None, Some(&phase(50, "second"))));
     }
 }

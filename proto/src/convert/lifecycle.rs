@@ -1,5 +1,7 @@
 //! Converts claims, replacements and the list of runs.
 
+use std::sync::Arc;
+
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::model::spec::{SHARDS_MAX, check_range};
 use downpour_core::protocol::claims::{
@@ -182,7 +184,8 @@ impl From<v1::FreshStart> for FreshStart {
 impl From<&Runs> for v1::Runs {
     fn from(runs: &Runs) -> Self {
         let left = runs.left.iter().map(|key| key.0).collect();
-        Self { left, current: runs.current.map(|key| key.0) }
+        let (names, plans) = runs.plans.iter().map(|(name, plan)| (*name, plan.0)).unzip();
+        Self { left, current: runs.current.map(|key| key.0), names, plans }
     }
 }
 
@@ -190,9 +193,16 @@ impl TryFrom<v1::Runs> for Runs {
     type Error = Invalid;
 
     fn try_from(runs: v1::Runs) -> Result<Self, Invalid> {
-        check_range("runs.left", runs.left.len() as u64, 0, RUNS_MAX as u64)?;
-        let left = runs.left.into_iter().map(RunKey).collect();
-        Ok(Self { left, current: runs.current.map(RunKey) })
+        let v1::Runs { left, current, names, plans } = runs;
+        let count = names.len() as u64;
+        check_range("runs.left", left.len() as u64, 0, RUNS_MAX as u64)?;
+        check_range("runs.names", count, 0, RUNS_MAX as u64)?;
+        check_range("runs.plans", plans.len() as u64, count, count)?;
+        Ok(Self {
+            left: Arc::new(left.into_iter().map(RunKey).collect()),
+            current: current.map(RunKey),
+            plans: Arc::new(names.into_iter().zip(plans.into_iter().map(RunKey)).collect()),
+        })
     }
 }
 

@@ -226,7 +226,9 @@ impl FinalSave<'_> {
     async fn status(&self) -> anyhow::Result<Option<v1::JobStatus>> {
         let call = self.server.process.coordinators.call(CALL_TIMEOUT, |mut client| async move {
             let brief_job = self.name.clone();
-            client.get_cluster(v1::GetClusterRequest { brief_job, with_sessions: true }).await
+            client
+                .get_cluster(v1::GetClusterRequest { brief_job, with_sessions: true, run: None })
+                .await
         });
         let cluster = call.await.map_err(message).context("cannot reach a coordinator")?;
         let mut jobs = cluster.into_inner().jobs.into_iter();

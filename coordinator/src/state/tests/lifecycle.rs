@@ -4,6 +4,8 @@ use downpour_core::protocol::claims::{Action, Standing, Work};
 use downpour_core::protocol::replacement::FreshStart;
 use downpour_core::protocol::task_queue::Plan;
 
+use downpour_core::protocol::task_queue::Visit;
+
 use super::checkpoints::{ended, saved, start};
 use super::task_queues::plan;
 use super::*;
@@ -90,7 +92,8 @@ fn restarted_worker_takes_over_its_duty_at_once() {
 fn late_worker_cannot_bring_back_a_run_that_was_left() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let session = machine.open(JOB);
-    let mut enter = |data: &str, visit| {
+    let mut enter = |data: &str, number| {
+        let visit = Visit { number, name: Some(number) };
         let plan = Plan { data: data.into(), ..plan(1, 1) };
         machine.apply(Command::DefineTaskQueue(JOB, session, plan, Some(visit), Default::default()))
     };

@@ -223,7 +223,28 @@ impl Coordinators {
         name: &str,
         with_sessions: bool,
     ) -> Result<Option<v1::JobStatus>, Error> {
-        let request = v1::GetClusterRequest { brief_job: name.into(), with_sessions };
+        let request = v1::GetClusterRequest { brief_job: name.into(), with_sessions, run: None };
+        self.job_status(request).await
+    }
+
+    /// Like [`Coordinators::brief_status`], with the answer to `query`.
+    ///
+    /// # Errors
+    /// See [`Coordinators::call`].
+    pub async fn run_status(
+        &self,
+        name: &str,
+        query: v1::RunQuery,
+    ) -> Result<Option<v1::JobStatus>, Error> {
+        let run = Some(query);
+        self.job_status(v1::GetClusterRequest { brief_job: name.into(), with_sessions: false, run })
+            .await
+    }
+
+    async fn job_status(
+        &self,
+        request: v1::GetClusterRequest,
+    ) -> Result<Option<v1::JobStatus>, Error> {
         let reply = self.call("read the cluster", |mut member| {
             let request = request.clone();
             async move { member.get_cluster(request).await }

@@ -1,7 +1,7 @@
 //! Coordinator RPCs for a job's task queue.
 
 use downpour_core::id::{JobId, SessionId};
-use downpour_core::protocol::task_queue::Plan;
+use downpour_core::protocol::task_queue::{Plan, Visit};
 use downpour_proto::v1;
 
 use crate::{Coordinators, Error};
@@ -18,15 +18,16 @@ impl Coordinators {
         job: JobId,
         session: SessionId,
         plan: &Plan,
-        visit: Option<u64>,
+        visit: Option<Visit>,
         limits: Option<v1::QualityLimits>,
         start: Option<v1::StreamPosition>,
     ) -> Result<v1::TaskQueueView, Error> {
         let job = job.0;
         let session = session.0;
         let plan = Some(plan.into());
-        let visit = visit.unwrap_or(0);
-        let request = v1::DefineTaskQueueRequest { job, session, plan, limits, start, visit };
+        let name = visit.and_then(|visit| visit.name);
+        let visit = visit.map_or(0, |visit| visit.number);
+        let request = v1::DefineTaskQueueRequest { job, session, plan, limits, start, visit, name };
         let reply = self
             .call("define the task queue", |mut member| {
                 let request = request.clone();

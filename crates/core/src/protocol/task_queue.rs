@@ -38,7 +38,7 @@ pub use attempts::{
 };
 pub use hand_over::{OFFSETS_MAX, UNPUSHED_MAX, UnpushedTask};
 pub use position::{SKIPPED_RANGES_MAX, StreamChange, StreamPosition};
-pub use runs::{RUNS_MAX, RunKey, Runs, order_id};
+pub use runs::{RUNS_MAX, RunKey, Runs, Visit, order_id};
 pub use stream::{
     CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, Proposal, STREAM_TASKS, StreamRequest, StreamSettings,
     StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskOrigin, TaskReport,
@@ -627,8 +627,10 @@ impl TaskQueue {
 
     /// Returns true if a pending task may be leased.
     fn can_take(&self) -> bool {
-        !self.returned.is_empty()
-            || (self.next < self.tasks() && self.workers.leased() < OUTSTANDING_MAX)
+        let leased = self.workers.leased();
+        // An unpushed task keeps its place, because it is reopened if its worker fails.
+        let has_room = leased == 0 || leased + self.workers.unpushed() < OUTSTANDING_MAX;
+        !self.returned.is_empty() || (self.next < self.tasks() && has_room)
     }
 
     fn first_pending(&self) -> u32 {

@@ -7,8 +7,8 @@
 use downpour_core::hash::mix64;
 pub(crate) use downpour_core::protocol::task_queue::unversioned;
 use downpour_data::{Dataset, Files, permanent_path};
-use downpour_model::properties::{INHERITED_POSITIONS, RUN_FILES, TRAINING_DATA};
-use downpour_model::training_data::{FileIds, Phase, TrainingData};
+use downpour_model::properties::{INHERITED_POSITIONS, INHERITED_RUNS, RUN_FILES, TRAINING_DATA};
+use downpour_model::training_data::{FileIds, InheritedRuns, TrainingData};
 use downpour_proto::v1;
 
 use crate::Result;
@@ -142,21 +142,14 @@ impl DataRecord {
         }
     }
 
-    /// Records which data the paths of a loop stand for.
-    pub(crate) fn record_phase(&self, phase: &Phase) -> Result<()> {
-        self.update(|data| data.add_phase(phase.clone()))
-    }
-
-    /// Records how far the source of a warm start had read its streams, and its phases before them.
+    /// Records how far the source of a warm start had read its streams, and what it had trained on.
     pub(crate) fn inherit(
         &self,
         positions: Vec<v1::StreamPosition>,
-        phases: Vec<Phase>,
+        runs: &InheritedRuns,
     ) -> Result<()> {
-        if !positions.is_empty() && !phases.is_empty() {
-            let inherited = phases.into_iter().map(|phase| Phase { is_inherited: true, ..phase });
-            let inherited = Vec::from_iter(inherited);
-            self.update(|data| data.phases.clone_from(&inherited))?;
+        if *runs != InheritedRuns::default() {
+            self.connection.properties().set_attached(&INHERITED_RUNS, Some(runs))?;
         }
         self.connection.properties().set_attached(&INHERITED_POSITIONS, Some(&positions))
     }

@@ -79,7 +79,7 @@ impl TrainBuilder {
         layout: &Layout,
         first_save: Option<FirstSave>,
     ) -> Result<()> {
-        let Some(stream) = self.stream() else { return self.record_phase() };
+        let Some(stream) = self.stream() else { return Ok(()) };
         if self.job.warm_starter().is_warm_started()? {
             let opened = stream.open(&layout.schema)?;
             let all = self.job.data_record().inherited_positions()?;

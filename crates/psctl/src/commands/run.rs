@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use downpour_local::rendezvous::{self, Outcome, Phase, Rendezvous};
-use downpour_local::{Error, Interrupt, LocalCluster, Options, Secret, Share, stop_all};
+use downpour_local::{Error, Interrupt, LocalCluster, Options, RunRecord, Secret, Share, stop_all};
 use downpour_proto::access::Role;
 use downpour_proto::transport::tls;
 
@@ -119,7 +119,13 @@ fn take_part(args: &Args, format: Format) -> anyhow::Result<Outcome> {
     } else {
         Secret::load(args.secret_file.as_deref())?
     };
-    let Interface { listen, stable_host, host } = allocation.interface(args.timeout, &interrupt)?;
+    let record = RunRecord::locate(&secret, &allocation.name, size, rank);
+    let record = record.as_ref();
+    let Interface { listen, stable_host, host } =
+        match allocation.interface(args.timeout, &interrupt) {
+            Ok(interface) => interface,
+            Err(error) => return missed_outcome(record, error),
+        };
     let options = Options {
         coordinators: 0,
         servers: 0,
@@ -140,7 +146,17 @@ fn take_part(args: &Args, format: Format) -> anyhow::Result<Outcome> {
         timeout: args.timeout,
         interrupt: interrupt.clone(),
     })?;
-    let hubs = rendezvous.arrive(|obstacle| print_status!("node {rank} is waiting: {obstacle}"))?;
+    let explain = |obstacle: &str| print_status!("node {rank} is waiting: {obstacle}");
+    let hubs = match rendezvous.arrive(explain) {
+        Ok(hubs) => hubs,
+        Err(error) => return missed_outcome(record, error),
+    };
+    if let Some(Err(error)) = record.map(RunRecord::join) {
+        print_status!(
+            "node {rank} cannot record the run ({error}), so it fails if it restarts after the \
+             end; set XDG_STATE_HOME to a folder that all nodes share"
+        );
+    }
     let coordinators = hubs.iter().zip(port + COORDINATOR_PORTS..);
     // A node that has returned on another machine cannot take its coordinator's address along.
     let is_hub = hubs.get(usize::from(rank)) == Some(&stable_host);
@@ -165,7 +181,25 @@ fn take_part(args: &Args, format: Format) -> anyhow::Result<Outcome> {
     if let Err(error) = node.train(&mut cluster, &program, format) {
         node.fail(&error);
     }
-    Ok(node.stop(cluster))
+    Ok(node.stop(cluster, record))
+}
+
+/// Returns the outcome of the run that this node has missed, or else why it has found no others.
+///
+/// A node looks for the others first, because the same command may be starting another run.
+fn missed_outcome(record: Option<&RunRecord>, error: anyhow::Error) -> anyhow::Result<Outcome> {
+    let is_interrupted = matches!(error.downcast_ref(), Some(Error::Interrupted));
+    let outcome = record.filter(|_| !is_interrupted).and_then(RunRecord::missed_outcome);
+    let outcome = outcome.ok_or(error)?;
+    print_status!("the run ended with status {} before this node returned", outcome.status);
+    store_outcome(record, &outcome);
+    Ok(outcome)
+}
+
+fn store_outcome(record: Option<&RunRecord>, outcome: &Outcome) {
+    if let Some(Err(error)) = record.map(|record| record.leave(outcome)) {
+        print_status!("psctl: cannot store the run's outcome for nodes that return later: {error}");
+    }
 }
 
 impl Node<'_> {
@@ -244,9 +278,12 @@ impl Node<'_> {
     }
 
     /// Stops the server after all workers, and the coordinator after all servers.
-    fn stop(mut self, mut cluster: LocalCluster) -> Outcome {
+    fn stop(mut self, mut cluster: LocalCluster, record: Option<&RunRecord>) -> Outcome {
         self.rendezvous.meet(Phase::StoppingServer, STOP_TIMEOUT);
-        let mut outcome = self.rendezvous.outcome().unwrap_or_else(Outcome::stopped);
+        let ended = self.rendezvous.outcome();
+        // A node that leaves a run that goes on is still owed its outcome.
+        let record = record.filter(|_| ended.is_some());
+        let mut outcome = ended.unwrap_or_else(Outcome::stopped);
         if outcome.saves {
             self.final_save.run(&mut cluster);
         }
@@ -258,6 +295,7 @@ impl Node<'_> {
         self.rendezvous.meet(Phase::Stopped, STOP_TIMEOUT);
         errors.extend(cluster.stop(STOP_TIMEOUT));
         errors.iter().for_each(|error| print_status!("psctl: {error}"));
+        store_outcome(record, &outcome);
         // The certificates would also be valid for the next run of this name.
         _ = cluster.certs().map(std::fs::remove_dir_all);
         if self.args.keep || (outcome.status != 0 && outcome != Outcome::stopped()) {

@@ -11,7 +11,7 @@ use downpour_client::{
 };
 use downpour_core::id::{ShardId, VariableId};
 use downpour_core::protocol::marks::TaskStep;
-use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan, task_number};
+use downpour_core::protocol::task_queue::{EPOCHS_MAX, Plan, Visit, task_number};
 use downpour_core::routing::shard_of;
 use downpour_proto::v1;
 use tokio::time::sleep;
@@ -148,7 +148,7 @@ impl<'a> Worker<'a> {
                 session.job(),
                 session.id(),
                 &data.plan,
-                Some(1),
+                Some(Visit { number: 1, name: None }),
                 None,
                 data.first_cursor().map(Into::into),
             )

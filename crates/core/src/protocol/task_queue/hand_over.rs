@@ -9,8 +9,8 @@ use super::{
 use crate::id::SessionId;
 use crate::sim_bugs::{Bug, planted};
 
-/// Maximum number of tasks that have an offset. Further tasks are trained from their start.
-pub const OFFSETS_MAX: usize = 4096;
+/// Maximum number of tasks that have an offset, which every leased or returned task can.
+pub const OFFSETS_MAX: usize = OUTSTANDING_MAX;
 
 /// Maximum number of [`UnpushedTask`]s of a session.
 pub const UNPUSHED_MAX: usize = 256;
@@ -75,7 +75,6 @@ impl TaskQueue {
             && request.epoch == self.epoch
             && started.contains(&progress.position)
             && progress.rows > self.offset(progress.position)
-            && self.offsets.len() < OFFSETS_MAX
         {
             self.count_progress(progress);
             self.offsets.insert(progress.position, progress.rows);
@@ -114,8 +113,7 @@ impl TaskQueue {
     /// is that of the task's worker.
     pub(super) fn reopen(&mut self, task: &UnpushedTask, schedule: Option<ValidationSchedule>) {
         let UnpushedTask { offset, rows, .. } = *task;
-        let has_room = self.offsets.len() < OFFSETS_MAX
-            && self.returned.len() + self.workers.leased() < OUTSTANDING_MAX;
+        let has_room = self.returned.len() + self.workers.leased() < OUTSTANDING_MAX;
         let Some(position) = self.current_position(task).filter(|_| has_room) else { return };
         // A run that has chosen its best model, or is choosing it, must not train any further.
         let is_choosing = self.validation.is_held() && schedule.is_some_and(|own| own.at_end);

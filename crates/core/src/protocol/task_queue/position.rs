@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{StreamState, StreamTask, TASK_OVERHEAD_BYTES, TaskOrigin, TaskQueue, task_number};
 use crate::protocol::marks::Marks;
 
-/// The number of most recently added ranges of time that a job skips.
+/// Maximum number of ranges of time that a job skips.
 pub const SKIPPED_RANGES_MAX: usize = 64;
 
 /// Says which records of a stream a model has yet to train, without a task queue.
@@ -49,11 +49,25 @@ impl StreamPosition {
 }
 
 impl StreamState {
-    fn skip(&mut self, range: Range<u64>) {
-        if !self.skipped_ranges.contains(&range) {
-            self.skipped_ranges.push(range);
+    fn has_position(&self) -> bool {
+        !self.cursor.is_empty() || self.skip_until_ms.is_some() || self.tasks > 0
+    }
+
+    /// Adds a range to skip, in place of those that it covers.
+    fn skip(&mut self, range: Range<u64>) -> Result<(), &'static str> {
+        let covers = |outer: &Range<u64>, inner: &Range<u64>| {
+            outer.start <= inner.start && inner.end <= outer.end
+        };
+        if self.skipped_ranges.iter().any(|known| covers(known, &range)) {
+            return Ok(());
         }
-        self.skipped_ranges.drain(..self.skipped_ranges.len().saturating_sub(SKIPPED_RANGES_MAX));
+        self.skipped_ranges.retain(|known| !covers(&range, known));
+        if self.skipped_ranges.len() >= SKIPPED_RANGES_MAX {
+            return Err("it skips as many ranges as it can remember; first skip one range that \
+                        covers several that it has passed, which `psctl stream show` lists");
+        }
+        self.skipped_ranges.push(range);
+        Ok(())
     }
 }
 
@@ -126,16 +140,27 @@ impl TaskQueue {
         }
     }
 
-    /// Sets the position in a stream. Returns false if the job already has one.
+    /// Returns false if `start` would give this queue's stream too many skipped ranges.
+    #[must_use]
+    pub fn has_room_for(&self, start: &StreamPosition) -> bool {
+        self.stream().filter(|stream| !stream.has_position()).is_none_or(|stream| {
+            let own = stream.skipped_ranges.iter();
+            let own = own.filter(|range| !start.skipped_ranges.contains(range));
+            own.count() + start.skipped_ranges.len() <= SKIPPED_RANGES_MAX
+        })
+    }
+
+    /// Sets the position in a stream. Returns false if the job already has one, or has no
+    /// [room](TaskQueue::has_room_for) for it.
     pub fn start_stream_at(&mut self, start: StreamPosition) -> bool {
-        let is_open = |stream: &&mut StreamState| {
-            stream.cursor.is_empty() && stream.skip_until_ms.is_none() && stream.tasks == 0
-        };
-        let Some(stream) = self.stream.as_mut().filter(is_open) else { return false };
+        let has_room = self.has_room_for(&start);
+        let open = self.stream.as_mut().filter(|stream| has_room && !stream.has_position());
+        let Some(stream) = open else { return false };
         stream.cursor = start.cursor;
         stream.skip_until_ms = start.skip_until_ms;
         stream.revision += 1;
-        start.skipped_ranges.into_iter().for_each(|range| stream.skip(range));
+        stream.skipped_ranges.retain(|known| !start.skipped_ranges.contains(known));
+        stream.skipped_ranges.extend(start.skipped_ranges);
         for (task, offset) in start.tasks {
             if offset > 0 {
                 self.offsets.insert(stream.tasks, offset);
@@ -158,10 +183,7 @@ impl TaskQueue {
             return Err("its workers are training; stop them first");
         }
         let time_ms = match *change {
-            StreamChange::Skip(ref range) => {
-                stream.skip(range.clone());
-                return Ok(());
-            }
+            StreamChange::Skip(ref range) => return stream.skip(range.clone()),
             StreamChange::Leave => {
                 stream.may_leave = true;
                 return Ok(());
@@ -183,13 +205,13 @@ impl TaskQueue {
             StreamChange::Seek(time_ms)
                 if stream.definitions.values().any(|task| task.cut_ms > time_ms) =>
             {
+                stream.skip(0..time_ms)?;
                 stream.cursor = Arc::default();
-                stream.skip(0..time_ms);
                 time_ms
             }
             StreamChange::Seek(time_ms) => {
                 // A source stops its search at the first record whose producer's clock was ahead.
-                stream.skip(stream.written_ms + 1..time_ms);
+                stream.skip(stream.written_ms + 1..time_ms)?;
                 time_ms
             }
             StreamChange::Rewind(time_ms) => {
@@ -255,6 +277,20 @@ mod tests {
         let origin = TaskOrigin { run: queue.run(), task: 1, seed: Some(9) };
         assert_eq!(returned.stream().unwrap().definitions[&0].origin, Some(origin));
         assert_eq!(TaskQueue::from_parts(returned.to_parts()).unwrap(), returned);
+    }
+
+    #[test]
+    fn no_skipped_range_is_forgotten() {
+        let mut queue = begun();
+        let mut skip = |range| queue.change_stream(&StreamChange::Skip(range));
+        for start in 0..SKIPPED_RANGES_MAX as u64 {
+            skip(start..start + 1).unwrap();
+        }
+        assert!(skip(900..901).unwrap_err().contains("covers several"));
+        skip(3..4).unwrap();
+        skip(0..800).unwrap();
+        skip(900..901).unwrap();
+        assert_eq!(queue.stream().unwrap().skipped_ranges, [0..800, 900..901]);
     }
 
     #[test]

@@ -3,22 +3,40 @@
 //! Every worker executes the same program, which may train on several datasets in turn. Without
 //! this list, a worker that starts late or restarts would train on the earlier ones again.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
 use super::{Plan, TaskQueue, unversioned};
 use crate::hash::salt;
 
-/// The number of most recent runs that a job remembers having left.
-pub const RUNS_MAX: usize = 512;
+/// Maximum number of runs of a job, which is seven years of hourly data. No run is ever forgotten.
+pub const RUNS_MAX: usize = 65_536;
 
 /// Identifies a run among all workers: by its data, and by how often the program has turned to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunKey(pub u64);
 
 impl RunKey {
-    /// Returns the key of visit number `visit`, from 1, to a stream's ID or an [`order_id`].
+    /// Returns the key of the first visit to a stream's ID or an [`order_id`].
     #[must_use]
-    pub fn new(id: &str, visit: u64) -> Self {
-        RunKey(salt(&format!("{id} {visit}")))
+    pub fn first(id: &str) -> Self {
+        RunKey(salt(&format!("{id} 1")))
     }
+
+    /// Returns the key of visit number `visit`, from 1, if this is the key of the first.
+    #[must_use]
+    pub fn of_visit(self, visit: u64) -> Self {
+        RunKey(self.0.wrapping_add(visit).wrapping_sub(1))
+    }
+}
+
+/// A program's turn to a plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Visit {
+    /// How often the program has turned to the plan, from 1.
+    pub number: u64,
+    /// A hash of the paths and the seed by which the program names the plan, if it has paths.
+    pub name: Option<u64>,
 }
 
 /// Identifies a dataset together with the order of its rows.
@@ -31,27 +49,44 @@ impl Plan {
     /// Returns the key of visit number `visit` to this plan.
     #[must_use]
     pub fn run_key(&self, visit: u64) -> RunKey {
-        if self.is_stream() {
-            return RunKey::new(&self.data, visit);
-        }
-        RunKey::new(&order_id(&self.data, self.shuffled.then_some(self.seed)), visit)
+        let first = match self.is_stream() {
+            true => RunKey::first(&self.data),
+            false => RunKey::first(&order_id(&self.data, self.shuffled.then_some(self.seed))),
+        };
+        first.of_visit(visit)
     }
 }
 
-/// The runs of a job.
+/// The runs of a job. Copies share the lists, because the coordinator copies it for each commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Runs {
-    /// The runs that the job has moved on from, oldest first.
-    pub left: Vec<RunKey>,
+    /// The runs that the job has moved on from.
+    pub left: Arc<BTreeSet<RunKey>>,
     /// The run of the task queue, once a worker has named it.
     pub current: Option<RunKey>,
+    /// The [first key](RunKey::first) of the plan that each [name](Visit::name) last stood for. A
+    /// worker can thus skip data without opening it.
+    pub plans: Arc<BTreeMap<u64, RunKey>>,
 }
 
 impl Runs {
     /// Moves on from the current run.
     pub fn leave(&mut self) {
-        self.left.extend(self.current.take());
-        self.left.drain(..self.left.len().saturating_sub(RUNS_MAX));
+        if let Some(key) = self.current.take() {
+            Arc::make_mut(&mut self.left).insert(key);
+        }
+    }
+
+    /// Returns the number of runs, including the current one.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.left.len() + usize::from(self.current.is_some())
+    }
+
+    /// Returns true if `key` is one of the runs, or can become one.
+    #[must_use]
+    pub fn has_room_for(&self, key: RunKey) -> bool {
+        self.count() < RUNS_MAX || self.current == Some(key) || self.left.contains(&key)
     }
 }
 
@@ -70,13 +105,21 @@ impl TaskQueue {
         !is_open && self.runs.left.contains(&plan.run_key(visit))
     }
 
-    /// Records that this queue is visit number `visit` to its plan.
-    pub fn name_run(&mut self, visit: u64) {
-        let key = self.plan.run_key(visit);
-        if self.runs.current != Some(key) {
-            self.runs.left.retain(|left| *left != key);
-            self.runs.leave();
-            self.runs.current = Some(key);
+    /// Records that this queue is `visit` to its plan.
+    pub fn name_run(&mut self, visit: Visit) {
+        let key = self.plan.run_key(visit.number);
+        let runs = &mut self.runs;
+        let is_new = runs.current != Some(key);
+        if is_new {
+            runs.leave();
+            Arc::make_mut(&mut runs.left).remove(&key);
+            runs.current = Some(key);
+        }
+        let Some(name) = visit.name.filter(|_| !self.plan.is_stream()) else { return };
+        let first = self.plan.run_key(1);
+        // A run adds at most one name, although each worker may have paths of its own.
+        if runs.plans.get(&name).map_or(is_new, |known| *known != first) {
+            Arc::make_mut(&mut runs.plans).insert(name, first);
         }
     }
 }
@@ -91,7 +134,7 @@ mod tests {
 
     fn after(first: Plan) -> TaskQueue {
         let mut queue = TaskQueue::new(first, 0);
-        queue.name_run(1);
+        queue.name_run(Visit { number: 1, name: Some(7) });
         queue.followed_by(files("next"))
     }
 
@@ -100,8 +143,24 @@ mod tests {
         let mut queue = after(files("a@1"));
         assert!(queue.has_moved_past(&files("a@2"), 1));
         assert!(!queue.has_moved_past(&files("a"), 2));
-        (0..=RUNS_MAX as u64).for_each(|visit| queue.name_run(visit + 1));
-        assert!(!queue.has_moved_past(&files("a"), 1), "the list is bounded");
+        for number in 1..RUNS_MAX as u64 {
+            assert!(queue.runs.has_room_for(queue.plan.run_key(number)));
+            queue.name_run(Visit { number, name: None });
+        }
+        assert!(queue.has_moved_past(&files("a"), 1), "no run is forgotten");
+        assert!(!queue.runs.has_room_for(files("b").run_key(1)));
+        assert!(queue.runs.has_room_for(queue.runs.current.unwrap()));
+    }
+
+    #[test]
+    fn name_stands_for_its_latest_plan() {
+        let mut queue = after(files("a"));
+        assert_eq!(queue.runs.plans[&7], files("a").run_key(1));
+        for name in [8, 9, 7] {
+            queue.name_run(Visit { number: 2, name: Some(name) });
+        }
+        let next = files("next").run_key(1);
+        assert_eq!(*queue.runs.plans, BTreeMap::from([(7, next), (8, next)]));
     }
 
     #[test]

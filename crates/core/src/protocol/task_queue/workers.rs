@@ -16,6 +16,7 @@ pub(super) struct Workers {
     leases: BTreeMap<SessionId, Arc<WorkerLeases>>,
     started: usize,
     ahead: usize,
+    unpushed: usize,
     /// The known step latencies, in ascending order.
     steps_us: Vec<u64>,
 }
@@ -47,6 +48,11 @@ impl Workers {
         self.ahead
     }
 
+    /// Returns the number of tasks that are done, but still wait for a push.
+    pub(super) fn unpushed(&self) -> usize {
+        self.unpushed
+    }
+
     /// Changes the leases of a session, which are created if it has none.
     pub(super) fn update<T>(
         &mut self,
@@ -56,10 +62,12 @@ impl Workers {
         let leases = Arc::make_mut(self.leases.entry(session).or_default());
         let started = leases.started.len();
         let ahead = leases.ahead.len();
+        let unpushed = leases.unpushed.len();
         let step_us = leases.step_us;
         let result = change(leases);
         self.started = self.started + leases.started.len() - started;
         self.ahead = self.ahead + leases.ahead.len() - ahead;
+        self.unpushed = self.unpushed + leases.unpushed.len() - unpushed;
         if leases.step_us != step_us {
             if let Ok(at) = self.steps_us.binary_search(&step_us) {
                 self.steps_us.remove(at);

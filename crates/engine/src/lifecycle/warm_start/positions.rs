@@ -6,7 +6,7 @@ use downpour_core::hash::{mix64, salt};
 use downpour_core::id::ShardId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::task_queue::{StreamPosition, TaskQueue};
-use downpour_model::properties::{INHERITED_POSITIONS, TRAINING_DATA};
+use downpour_model::properties::{INHERITED_POSITIONS, INHERITED_RUNS};
 use downpour_proto::v1;
 
 use crate::connection::Connection;
@@ -91,13 +91,26 @@ impl Positions {
 
 /// Stores how far a checkpoint had read its streams, and what it had trained before them.
 pub(super) fn inherit(connection: &Connection, source: &SavedModel) -> Result<()> {
-    let Some((_, manifest)) = source.checkpoint() else { return Ok(()) };
+    let Some((repository, manifest)) = source.checkpoint() else { return Ok(()) };
     let session = connection.session();
     let shards = session.state().view.spec.shards;
     let Positions { streams, marks } = Positions::read(connection.cluster(), source, shards)?;
     for (step, marked) in marks {
         connection.cluster().block_on_interruptible(session.mark(step, &marked))?;
     }
-    let phases = TRAINING_DATA.get(&manifest.properties)?.unwrap_or_default().phases;
-    DataRecord::new(connection.clone()).inherit(streams, phases)
+    let content = INHERITED_RUNS.saved_content(repository, manifest);
+    let content = connection.cluster().block_on_interruptible(content)?;
+    let earlier = content.map(|content| INHERITED_RUNS.decode(&content)).transpose()?;
+    let mut runs = earlier.unwrap_or_default();
+    if let Some(queue) = &manifest.task_queue {
+        runs.extend(queue);
+        if runs.has_history() && !runs.is_on_stream && !queue.is_finished() {
+            tracing::warn!(
+                "{} was saved in the middle of a dataset, which the new job trains from its start; \
+                 to train each row once, let the source finish that dataset first",
+                source.name()
+            );
+        }
+    }
+    DataRecord::new(connection.clone()).inherit(streams, &runs)
 }
