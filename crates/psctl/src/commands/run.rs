@@ -269,6 +269,9 @@ impl Node<'_> {
         } else {
             let (_, finished) = work()?;
             rendezvous.finish(finished);
+            if !interrupt.is_set() {
+                print_status!("the workers of node {} have finished", placement.node);
+            }
         }
         while !interrupt.is_set() {
             supervise(cluster)?;
