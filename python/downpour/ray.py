@@ -34,7 +34,7 @@ def run(
     workers: int,
     coordinators: str | Sequence[str] | None = None,
     threads: int | None = None,
-    restarts: int = 3,
+    restarts: int = 5,
     gpus: float | None = None,
 ) -> list[_Result | None]:
     """Calls `function(*args)` once per worker on Ray's nodes, and returns the results.

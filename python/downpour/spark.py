@@ -31,7 +31,7 @@ def run(
     workers: int,
     coordinators: str | Sequence[str] | None = None,
     threads: int | None = None,
-    restarts: int = 3,
+    restarts: int = 5,
 ) -> list[_Result | None]:
     """Calls `function(*args)` once per worker on Spark's executors, and returns the results.
 

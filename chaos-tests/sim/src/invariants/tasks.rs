@@ -1,7 +1,7 @@
 //! A task resumes exactly where its last worker handed it over (docs/internals/protocol.md 7.10).
 //!
 //! One client plays a succession of workers. Each trains some rows, and then leaves or vanishes.
-//! From the second epoch on, one record kills them until the queue has it skipped (7.17).
+//! From the second epoch on, one record kills them until the queue has it skipped (7.20).
 
 use std::rc::Rc;
 

@@ -1,5 +1,5 @@
 //! Keeps a worker's failures in a file, for a cluster that dies with its worker
-//! (docs/internals/protocol.md 7.17).
+//! (docs/internals/protocol.md 7.20).
 //!
 //! Such a job returns to a checkpoint from before the failure. The file is in the directory of the
 //! job's checkpoints, and always says what the queue would record if the process ended now.

@@ -1,4 +1,4 @@
-//! This worker's side of the attempts that the task queue counts (docs/internals/protocol.md 7.17).
+//! This worker's side of the attempts that the task queue counts (docs/internals/protocol.md 7.20).
 //!
 //! A failure counts for the batches that the program holds and has not pushed. If they have failed
 //! before, the queue hears of them before the program does, because the process may not survive.

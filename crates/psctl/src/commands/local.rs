@@ -103,7 +103,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     pub(crate) ready_timeout: Duration,
     /// How many times to restart each copy of your own program after a signal kills it
-    #[arg(long, value_name = "COUNT", default_value_t = 3)]
+    #[arg(long, value_name = "COUNT", default_value_t = 5)]
     pub(crate) max_restarts: u32,
     /// Worker command and its arguments: `train`, `evaluate` or your own program
     #[arg(last = true, value_name = "COMMAND")]

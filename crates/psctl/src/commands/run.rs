@@ -78,7 +78,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
     timeout: Duration,
     /// How many times to restart each process after a signal kills it
-    #[arg(long, value_name = "COUNT", default_value_t = 3)]
+    #[arg(long, value_name = "COUNT", default_value_t = 5)]
     max_restarts: u32,
     /// Keep the logs of the servers also after a success. They are in TMPDIR
     #[arg(long)]

@@ -1,5 +1,5 @@
 //! Counts the starts that rows have cost, so that no record stops a job forever
-//! (docs/internals/protocol.md 7.17).
+//! (docs/internals/protocol.md 7.20).
 //!
 //! A worker names the count that a failure leads to, and the queue keeps the highest count of each
 //! row. So a failure that is reported twice counts once.
