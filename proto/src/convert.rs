@@ -18,7 +18,7 @@ mod variable;
 use std::collections::BTreeSet;
 
 use downpour_core::cluster::checkpoint::{
-    BarrierState, CheckpointSpec, JobRequests, RestoreSpec, Rollback,
+    BarrierState, CheckpointSpec, Hold, JobRequests, RestoreSpec, Rollback,
 };
 use downpour_core::cluster::view::{Admission, JobView, NodeView};
 use downpour_core::id::{
@@ -448,6 +448,9 @@ pub fn job_view<'a>(
         restore: view.requests.restore.as_ref().map(Into::into),
         rollbacks: view.requests.rollbacks.iter().map(Into::into).collect(),
         paused: view.requests.paused,
+        holds: (view.requests.holds.iter())
+            .map(|hold| v1::Hold { session: hold.session.0, number: hold.number })
+            .collect(),
         temporary: view.requests.temporary,
         evicted: view.requests.evicted.iter().map(|session| session.0).collect(),
         eviction_reasons: (view.requests.eviction_reasons.clone().into_iter())
@@ -492,6 +495,9 @@ impl TryFrom<v1::JobView> for JobView {
                 restore: view.restore.map(Into::into),
                 rollbacks: view.rollbacks.into_iter().map(Into::into).collect(),
                 paused: view.paused,
+                holds: (view.holds.into_iter())
+                    .map(|hold| Hold { session: SessionId(hold.session), number: hold.number })
+                    .collect(),
                 temporary: view.temporary,
                 evicted: (view.evicted.into_iter().take(JobRequests::EVICTED_MAX))
                     .map(SessionId)
@@ -726,6 +732,7 @@ mod tests {
             sessions: ClosedSessions { high_water: 9, open: [SessionId(4)].into() },
             requests: JobRequests {
                 paused: true,
+                holds: vec![Hold { session: SessionId(4), number: 1 }],
                 evicted: vec![SessionId(8)],
                 eviction_reasons: [(SessionId(8), "a reason".into())].into(),
                 ..JobRequests::default()

@@ -113,6 +113,28 @@ pub(crate) struct ModelVersion {
     checkpoint: Option<(String, String, String)>,
 }
 
+/// See [`engine::ModelHold`].
+#[pyclass(frozen, module = "downpour._native")]
+pub(crate) struct ModelHold {
+    #[pyo3(get)]
+    version: String,
+    hold: Local<Mutex<Option<engine::ModelHold>>>,
+}
+
+#[pymethods]
+impl ModelHold {
+    fn check(&self, py: Python<'_>) -> PyResult<()> {
+        self.hold.wait(py, |hold| hold.lock().as_ref().map_or(Ok(()), engine::ModelHold::check))
+    }
+
+    fn release(&self, py: Python<'_>) -> PyResult<()> {
+        self.hold.wait(py, |hold| {
+            *hold.lock() = None;
+            Ok(())
+        })
+    }
+}
+
 /// The names and shapes of dense variables, their initial values, and their optimizer.
 type DenseGroup<'py> = (Vec<(String, Vec<u64>)>, Vec<FloatsIn<'py>>, Option<Optimizer>);
 
@@ -595,6 +617,18 @@ impl Job {
     /// Returns the tables whose initial rows [`Job::define`] must get.
     fn announce_initial_rows(&self, py: Python<'_>, tables: Vec<String>) -> PyResult<Vec<String>> {
         self.with_job(py, |job| job.variables().announce_initial_rows(tables))
+    }
+
+    fn hold_model(&self, py: Python<'_>) -> PyResult<ModelHold> {
+        self.with_state(py, |job, _| {
+            let hold = job.hold_model()?;
+            Ok(ModelHold { version: hold.version(), hold: Local::new(Mutex::new(Some(hold))) })
+        })
+    }
+
+    /// See [`engine::Job::lead_loops`].
+    fn lead_loops(&self, py: Python<'_>, leads: bool) -> PyResult<()> {
+        self.with_job(py, move |job| job.lead_loops(leads))
     }
 
     /// Returns the model's version. `table` is any table of the job.

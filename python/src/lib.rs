@@ -110,6 +110,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<export::Scratch>()?;
     module.add_class::<group::Group>()?;
     module.add_class::<job::Job>()?;
+    module.add_class::<job::ModelHold>()?;
     module.add_class::<job::ModelVersion>()?;
     module.add_class::<loader::Loop>()?;
     module.add_class::<location::Location>()?;

@@ -81,12 +81,15 @@ impl Running {
             } else {
                 CheckOptions::PREDICTION
             };
-            let evaluation = job
+            let mut evaluation = job
                 .evaluation(paths, features)
                 .checks(checks)
                 .sampled(options.sampled)
                 .shared(options.sharing.map(|Json(sharing)| sharing))
                 .batch_size(train_options.batch_size);
+            if options.has_metrics {
+                evaluation = evaluation.after(&shared.passes.lock())?;
+            }
             return Ok(Self::Evaluating(Box::new((None, evaluation.start_during_step()?))));
         }
         state.expect_loader();

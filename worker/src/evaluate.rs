@@ -1,5 +1,5 @@
 use downpour_engine::metrics::Scorer;
-use downpour_engine::{CheckOptions, Evaluation};
+use downpour_engine::{CheckOptions, Evaluation, ModelHold};
 use tch::{Device, Tensor};
 
 use crate::models::Objective;
@@ -51,37 +51,44 @@ impl EvaluateBuilder {
         Self { device, ..self }
     }
 
-    /// Runs the evaluation. See [`Job::evaluate`] for the contract of `predict`.
+    /// Runs the evaluation. See [`Job::evaluate`] for the contract of `predict`. The job's other
+    /// workers wait meanwhile, so that all rows are scored by the model that the report names.
     ///
     /// # Errors
     /// Fails as [`EvaluateBuilder::for_each`] does, or if `predict` returns the wrong number of
     /// values or a non-finite value.
     pub fn run(self, mut predict: impl FnMut(&Step) -> Result<Tensor>) -> Result<Report> {
-        let evaluation = self.drive(|step, scorer| {
+        let (evaluation, version) = self.drive(|step, scorer| {
             let logits = tch::no_grad(|| predict(step))?;
             Ok(scorer.add(step.batch(), &step.link().floats(&logits)?)?)
         })?;
-        Ok(evaluation.report()?)
+        Ok(Report { version, ..evaluation.report()? })
     }
 
     /// Calls `each` for every batch of the dataset, for example to compute custom metrics. The
     /// steps do not track gradients, and the labels are not checked.
     ///
     /// # Errors
-    /// Fails if a training step is still open, if reading or pulling fails, or with
-    /// [`EngineError::Stopped`](crate::EngineError::Stopped) after a stop signal.
+    /// Fails if a training step is still open, if reading or pulling fails, if the model has
+    /// changed, or with [`EngineError::Stopped`](crate::EngineError::Stopped) after a stop signal.
     pub fn for_each(self, mut each: impl FnMut(&Step) -> Result<()>) -> Result<()> {
         let inner = self.inner.checks(CheckOptions::PREDICTION).shared(None);
         Self { inner, ..self }.drive(|step, _| each(step)).map(drop)
     }
 
-    fn drive(self, mut each: impl FnMut(&Step, &mut Scorer) -> Result<()>) -> Result<Evaluation> {
+    /// Returns the finished evaluation, and the name of its model.
+    fn drive(
+        self,
+        mut each: impl FnMut(&Step, &mut Scorer) -> Result<()>,
+    ) -> Result<(Evaluation, Option<String>)> {
+        let hold = self.inner.hold_model()?;
         let mut evaluation = self.inner.start()?;
         handle_signals()?;
         let context = Context::new(&self.job, self.device, false);
         while let Some(step) = evaluation.next()? {
             each(&Step::new(step, &context)?, &mut evaluation.scorer)?;
         }
-        Ok(evaluation)
+        hold.iter().try_for_each(ModelHold::check)?;
+        Ok((evaluation, hold.as_ref().map(ModelHold::version)))
     }
 }

@@ -45,7 +45,20 @@ impl State {
         }
         self.job_mut(id).claims = Arc::new(claims);
         self.free_results(id);
+        self.publish_holds(id);
         Ok(Reply::Done)
+    }
+
+    /// Lists the holds of the job's claims in its view.
+    pub(super) fn publish_holds(&mut self, id: JobId) {
+        let version = self.cluster.version;
+        let job = self.job_mut(id);
+        let holds = Vec::from_iter(job.claims.holds());
+        if holds != job.view.requests.holds {
+            let view = job.view_mut();
+            view.requests.holds = holds;
+            view.version = version;
+        }
     }
 
     /// Removes the results of the evaluations that have ended.
@@ -129,7 +142,11 @@ impl Job {
             Work::WarmStart => variables.is_empty(),
             Work::InitialRows(table) => !has(table),
             Work::Import(table) => has(table),
-            Work::Inventory | Work::Evaluation(_) | Work::Warning(_) | Work::Duty(_) => true,
+            Work::Inventory
+            | Work::Evaluation(_)
+            | Work::Warning(_)
+            | Work::Duty(_)
+            | Work::Hold(_) => true,
         }
     }
 
@@ -153,10 +170,20 @@ impl Job {
         holder.is_some_and(|holder| holder < session && name(holder) == name(session))
     }
 
+    /// Returns true if `work` is a hold, and a worker may still have pushes in flight.
+    fn lacks_answers(&self, work: &Work) -> bool {
+        let hold = self.claims.get(work).filter(|_| matches!(work, Work::Hold(_)));
+        hold.is_some_and(|hold| {
+            self.workers().any(|(worker, _)| !hold.claimants.contains_key(&worker))
+        })
+    }
+
     /// Returns what `session` may do about `work` now.
     pub(crate) fn standing(&self, work: &Work, session: SessionId) -> Standing {
         match self.claims.standing(work, session) {
-            Standing::Held(_) if self.is_saving_without(work) => Standing::Busy,
+            Standing::Held(_) if self.is_saving_without(work) || self.lacks_answers(work) => {
+                Standing::Busy
+            }
             Standing::Busy if self.inherits_duty(work, session) => Standing::Unclaimed,
             standing => standing,
         }

@@ -62,6 +62,7 @@ impl State {
             view.version = version;
             self.no_longer_awaited(id, session);
             self.free_results(id);
+            self.publish_holds(id);
         }
         Ok(Reply::Done)
     }

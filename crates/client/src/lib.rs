@@ -102,6 +102,7 @@ pub use session::claim::Claim;
 pub use session::clock::ramp::{Ramp, Slot};
 pub use session::clock::round::{RoundEnd, RoundOptions};
 pub use session::clock::{Clock, StepInfo};
+pub use session::hold::HoldGuard;
 pub use session::{Defined, Job, Progress, Session, SessionOptions, StepTimes};
 pub use transport::meter::Traffic;
 pub use transport::servers::Transport;

@@ -5,17 +5,19 @@ pub(crate) mod barrier;
 pub(crate) mod bulk;
 pub(crate) mod claim;
 pub(crate) mod clock;
+pub(crate) mod hold;
 pub(crate) mod initial_values;
 mod optimizers;
 mod primaries;
 mod progress;
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use downpour_core::cluster::checkpoint::JobRequests;
+use downpour_core::cluster::checkpoint::{Hold, JobRequests};
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, SessionId, VariableId};
 use downpour_core::model::difference::Difference;
@@ -41,6 +43,7 @@ use crate::push::outbox::Coverage;
 use crate::push::pusher::{Accepted, Input, Pusher};
 use crate::push::{PushBatch, PushTicket, RolledBack};
 use crate::session::barrier::{BarrierTask, WorkTracker};
+use crate::session::hold::HoldTask;
 use crate::transport::meter::{Meter, Traffic};
 use crate::transport::servers::{Servers, Transport};
 use crate::{Coordinators, Error, RejectionKind};
@@ -166,6 +169,8 @@ struct Inner {
     pusher: mpsc::Sender<Input>,
     in_flight: Arc<Semaphore>,
     work: WorkTracker,
+    /// The holds whose guards exist.
+    holds: watch::Sender<BTreeSet<Hold>>,
     last_error: Arc<Mutex<String>>,
     rolled_back: Arc<Mutex<Vec<RolledBack>>>,
     layouts: Layouts,
@@ -265,6 +270,16 @@ impl Session {
             let barrier_permits = barrier_task.acquire_if_active();
             tasks.spawn(barrier_task.run(barrier_permits));
         }
+        let holds = watch::Sender::new(BTreeSet::new());
+        let hold_task = HoldTask {
+            coordinators: coordinators.clone(),
+            job,
+            session: id,
+            watched: watched.clone(),
+            own: holds.clone(),
+            in_flight: (options.kind == SessionKind::Worker).then(|| (in_flight.clone(), permits)),
+        };
+        tasks.spawn(hold_task.run());
         Ok(Session(Arc::new(Inner {
             timeout: renewal,
             coordinators: coordinators.clone(),
@@ -282,6 +297,7 @@ impl Session {
             pusher,
             in_flight,
             work,
+            holds,
             last_error,
             rolled_back,
             layouts: Layouts::default(),
@@ -561,7 +577,8 @@ impl Session {
     }
 
     /// Queues a batch of gradients and returns a ticket for the outcome. Waits while
-    /// `in_flight_bytes_max` bytes are unacknowledged.
+    /// `in_flight_bytes_max` bytes are unacknowledged, and while another session
+    /// [holds the model](Session::hold_model).
     ///
     /// Each shard applies its part exactly once and in order, despite failures. A push whose ticket
     /// has timed out is therefore still retried, and counts toward the limit until it is
@@ -577,7 +594,14 @@ impl Session {
     pub async fn push(&self, batch: &PushBatch<'_>) -> Result<PushTicket, Error> {
         let inner = &*self.0;
         let bytes = encode::size(batch).clamp(1, in_flight_max(&inner.options) as usize) as u32;
-        let permit = Arc::new(self.acquire_permit(bytes).await?);
+        // The permit comes first, so that the answer to a hold waits for every push that it admits.
+        let mut permit = self.acquire_permit(bytes).await?;
+        while self.is_held_back() {
+            drop(permit);
+            self.wait_for_held_back(false).await;
+            permit = self.acquire_permit(bytes).await?;
+        }
+        let permit = Arc::new(permit);
         let state = self.state();
         let encoder = Encoder::new(batch, &state.view, &inner.layouts)?;
         let mut left = encoder.shards();

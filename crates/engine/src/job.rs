@@ -1,5 +1,6 @@
 //! [`Job`], a thin face over the parts that own a job's state in this process.
 
+mod hold;
 mod import;
 mod progress;
 
@@ -28,6 +29,7 @@ use crate::tasks::{Failure, Loops, Tasks, TrainProgress};
 use crate::variables::{Optimizers, Variables};
 use crate::warnings::Warnings;
 use crate::{Error, Result};
+pub use hold::ModelHold;
 pub use import::{Import, ImportOptions};
 
 /// Time allowed for the last pushes after a stop signal. Keeps the whole shutdown within the

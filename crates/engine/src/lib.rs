@@ -95,7 +95,7 @@ pub use downpour_features::{Encoded, FileSpec, Pooling, Schema};
 pub use downpour_model::ModelSpec;
 pub use downpour_model::signature::{self, OutputKind, Signature};
 pub use error::{Error, NonFinite, Result};
-pub use job::{Import, ImportOptions, Job};
+pub use job::{Import, ImportOptions, Job, ModelHold};
 pub use lifecycle::{
     CheckpointId, Checkpointer, JobBuilder, ModelVersion, Piece, SavedModel, SavedVariable,
     VariableShape,

@@ -6,6 +6,7 @@
 
 mod backlog;
 mod checks;
+mod chief;
 mod covered;
 mod early_stopping;
 mod epoch_progress;

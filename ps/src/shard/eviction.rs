@@ -52,6 +52,10 @@ impl Shard {
         if !matches!(self.role, Role::Primary(_)) || !self.state.has_bounded_table {
             return false;
         }
+        // An evaluation needs the same rows from its start to its end.
+        if !self.view.requests.holds.is_empty() {
+            return false;
+        }
         let mut pending = false;
         for variable in (1..=self.state.variable_count()).map(VariableId) {
             if self.log.bytes() >= self.log_bytes_max / 2 {

@@ -26,7 +26,7 @@ use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::spec::{Shape, TableSpec, Variable};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
-use downpour_core::protocol::clocks::{CLOCK_SHARD, ClockTable};
+use downpour_core::protocol::clocks::{CLOCK_SHARD, ClockTable, RoundEffect};
 use downpour_core::protocol::dedup::{
     ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, SessionState,
 };
@@ -334,7 +334,14 @@ impl ShardState {
                 ApplyStats::default()
             }
         };
-        if let Body::Push(_) | Body::EndRound(_) | Body::Evict(_) = record.body {
+        let changes_values = match &record.body {
+            Body::Push(_) | Body::Evict(_) => true,
+            Body::EndRound(end) => {
+                matches!(end.round.effect, RoundEffect::Update | RoundEffect::Overflow)
+            }
+            _ => false,
+        };
+        if changes_values {
             self.changed = lsn;
         }
         self.lineage.advance(lsn);

@@ -1,5 +1,6 @@
 //! Tests of claims, runs and replacements (protocol 7.15, 7.16, 8.15).
 
+use downpour_core::cluster::checkpoint::Hold;
 use downpour_core::protocol::claims::{Action, Standing, Work};
 use downpour_core::protocol::replacement::FreshStart;
 use downpour_core::protocol::task_queue::Plan;
@@ -86,6 +87,29 @@ fn restarted_worker_takes_over_its_duty_at_once() {
         (Standing::Busy, Standing::Busy),
     ];
     assert_eq!([killed, other, restarted, killed].map(take), expected);
+}
+
+#[test]
+fn hold_waits_for_all_workers_and_ends_with_its_session() {
+    let (mut machine, _) = Machine::with_job(1, 1);
+    let evaluator = machine.open(JOB);
+    let worker = machine.open(JOB);
+    let hold = Hold { session: evaluator, number: 7 };
+    let work = Work::Hold(hold);
+    let act = |machine: &mut Machine, session, action| {
+        let request = ClaimTurn { job: JOB, work: work.clone(), session, turn: machine.index };
+        machine.apply_ok(Command::AdvanceClaim(request, action));
+        machine.check_snapshot();
+        let job = &machine.state.cluster().jobs[&JOB];
+        (job.standing(&work, evaluator), job.view.requests.holds.clone())
+    };
+    assert_eq!(act(&mut machine, evaluator, TAKE), (Standing::Busy, vec![hold]));
+    assert_eq!(act(&mut machine, worker, Action::Watch), (Standing::Held(0), vec![hold]));
+    assert_eq!(act(&mut machine, evaluator, Action::Release), (Standing::Done, vec![]));
+    assert_eq!(act(&mut machine, worker, Action::Watch), (Standing::Done, vec![]));
+    assert_eq!(act(&mut machine, evaluator, TAKE), (Standing::Busy, vec![hold]));
+    machine.apply_ok(Command::CloseSessions(vec![(JOB, evaluator)]));
+    assert!(machine.state.cluster().jobs[&JOB].view.requests.holds.is_empty());
 }
 
 #[test]

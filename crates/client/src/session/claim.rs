@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use downpour_core::protocol::claims::Work;
 use downpour_proto::v1::{self, ClaimAction, ClaimStanding};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::Error;
 use crate::session::Session;
@@ -39,7 +39,7 @@ impl Session {
     pub async fn take_duty(&self, name: &str) -> Result<bool, Error> {
         // No session waits for a duty, so the patience does not apply.
         let claim = self.claim(Work::Duty(name.into()), Duration::from_secs(1));
-        let mut standing = claim.send(claim.request(ClaimAction::Unspecified)).await?.standing();
+        let mut standing = claim.standing().await?;
         if !matches!(standing, ClaimStanding::Held | ClaimStanding::Busy) {
             standing = claim.send(claim.request(ClaimAction::Take)).await?.standing();
         }
@@ -68,6 +68,23 @@ impl Claim {
                 _ => self.next_after(&response).await?,
             };
         }
+    }
+
+    /// Asks for a part, and waits until the session may work on it, but at most for `limit`.
+    pub(super) async fn take_within(&self, limit: Duration) -> Result<(), Error> {
+        let mut response = self.send(self.request(ClaimAction::Take)).await?;
+        let granted = async {
+            while response.standing() == ClaimStanding::Busy {
+                response = self.next_after(&response).await?;
+            }
+            Ok::<(), Error>(())
+        };
+        timeout(limit, Box::pin(granted)).await.unwrap_or(Ok(()))
+    }
+
+    /// Returns what the session may do about the claim now.
+    pub async fn standing(&self) -> Result<ClaimStanding, Error> {
+        Ok(self.send(self.request(ClaimAction::Unspecified)).await?.standing())
     }
 
     /// Keeps the held part. Call it after each piece of work; only a few calls send a request.

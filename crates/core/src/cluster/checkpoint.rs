@@ -27,6 +27,8 @@ pub struct JobRequests {
     pub rollbacks: Vec<Rollback>,
     /// Whether workers should stop starting new steps.
     pub paused: bool,
+    /// The holds in force, during which only their own sessions push.
+    pub holds: Vec<Hold>,
     /// Evicted sessions, oldest first. Holds at most [`JobRequests::EVICTED_MAX`].
     pub evicted: Vec<SessionId>,
     /// Why the coordinator evicted a session. Evictions by an operator have no entry.
@@ -82,6 +84,15 @@ impl JobRequests {
         self.rollbacks.retain(|known| !known.shards.is_empty());
         self.rollbacks.push(rollback);
     }
+}
+
+/// A session's request that the model stay as it is (docs/internals/protocol.md 7.21).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Hold {
+    /// The session that reads the model.
+    pub session: SessionId,
+    /// Differs among the holds of that session.
+    pub number: u64,
 }
 
 /// Shards that resume from a checkpoint. All later pushes to them are lost

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+use crate::cluster::checkpoint::Hold;
 use crate::id::SessionId;
 use crate::model::spec::{InvalidSpec, check_name};
 use crate::sim_bugs::{Bug, planted};
@@ -41,6 +42,9 @@ pub enum Work {
     /// A standing duty of this name, such as sending the job's metrics. It needs no declaration
     /// and is never finished. The first session that asks has it until it ends, and none waits.
     Duty(String),
+    /// Keeping the model as it is. It is a duty, which the other workers watch once they have no
+    /// push in flight.
+    Hold(Hold),
 }
 
 impl Work {
@@ -61,7 +65,7 @@ impl Work {
     }
 
     fn is_duty(&self) -> bool {
-        matches!(self, Work::Duty(_))
+        matches!(self, Work::Duty(_) | Work::Hold(_))
     }
 
     fn is_import(&self) -> bool {
@@ -79,6 +83,7 @@ impl fmt::Display for Work {
             Work::Import(table) => write!(f, "import/{table}"),
             Work::Warning(name) => write!(f, "warning/{name}"),
             Work::Duty(name) => write!(f, "duty/{name}"),
+            Work::Hold(Hold { session, number }) => write!(f, "hold/{}-{number}", session.0),
         }
     }
 }
@@ -100,9 +105,17 @@ impl FromStr for Work {
             Some(("import", name)) => table(name).map(Work::Import),
             Some(("warning", name)) => named(name).map(Work::Warning),
             Some(("duty", name)) => named(name).map(Work::Duty),
+            Some(("hold", id)) => parse_hold(id)
+                .map(Work::Hold)
+                .ok_or_else(|| InvalidSpec::new("work", "has no valid ID")),
             _ => Err(InvalidSpec::new("work", "is unknown to this version")),
         }
     }
+}
+
+fn parse_hold(id: &str) -> Option<Hold> {
+    let (session, number) = id.split_once('-')?;
+    Some(Hold { session: SessionId(session.parse().ok()?), number: number.parse().ok()? })
 }
 
 /// A session's request about a claim.
@@ -343,6 +356,14 @@ impl Claims {
         let claim = self.get(work).filter(|_| work.is_duty())?;
         let holder = claim.claimants.iter().find(|(_, claimant)| claimant.role.part().is_some());
         holder.map(|(&session, _)| session)
+    }
+
+    /// Returns the holds that their sessions have taken and not released.
+    pub fn holds(&self) -> impl Iterator<Item = Hold> {
+        self.0.keys().filter_map(|work| match work {
+            Work::Hold(hold) if self.duty_holder(work) == Some(hold.session) => Some(*hold),
+            _ => None,
+        })
     }
 
     /// Takes a duty from its holder. That is safe, because a duty writes no variables.

@@ -4,6 +4,7 @@ use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::hash::mix64;
+use downpour_core::model::spec::Shape;
 use downpour_core::routing::shard_of;
 use downpour_core::setting::Setting;
 use downpour_model::claims::require_finished;
@@ -48,21 +49,46 @@ impl Checkpointer {
     /// # Errors
     /// Fails as [`Job::pull`](crate::Job::pull) does.
     pub fn model_version(&self, table: &TableHandle) -> Result<ModelVersion> {
+        self.version_by(Some(table))
+    }
+
+    /// Like [`Self::model_version`], with any table, or else with the dense variables.
+    pub(crate) fn current_version(&self) -> Result<ModelVersion> {
+        let session = self.connection.session();
+        let state = session.state();
+        let table = state.view.variables.iter().find_map(|variable| {
+            let Shape::Table(table) = &variable.spec.shape else { return None };
+            let salt = variable.spec.routing_salt();
+            let name = &variable.spec.name;
+            Some(TableHandle::new(name, table.dim, variable.id, salt, session.shard_count()))
+        });
+        self.version_by(table.as_ref())
+    }
+
+    fn version_by(&self, table: Option<&TableHandle>) -> Result<ModelVersion> {
         self.connection.wait_for_pushes()?;
         let session = self.connection.session();
         let state = session.state();
-        let salt = state.view.variable(table.id()).map_or(0, |table| table.spec.routing_salt());
+        let variable = table.and_then(|table| state.view.variable(table.id()));
+        let salt = variable.map_or(0, |table| table.spec.routing_salt());
         let keys = key_of_each_shard(salt, state.view.spec.shards);
+        let tables = Vec::from_iter(table.map(|table| (table, keys.as_slice())));
+        let mut dense = None;
+        if table.is_none() {
+            let ids = Vec::from_iter(state.view.variables.iter().map(|variable| variable.id));
+            dense = Some(session.dense_cache(&ids)?);
+        }
         let (_, pulled) = self.connection.cluster().block_on_interruptible(async {
             with_session_error(
                 session,
-                pull(session, &[(table, &keys)], None, Default::default()).await,
+                pull(session, &tables, dense.as_mut(), Default::default()).await,
             )
             .await
         })?;
         let status = self.connection.status()?;
         let mut changes = pulled.changes;
         changes.sort_unstable();
+        changes.dedup();
         // Two jobs that were restored from one checkpoint assign the same LSNs.
         let seed = mix64(mix64(status.cluster) ^ session.job().0);
         let restore = state.view.requests.restore.clone();

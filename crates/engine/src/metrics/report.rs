@@ -21,6 +21,9 @@ const USER_ROWS_MAX: u64 = 1 << 23;
 pub struct Report {
     /// Number of evaluated samples, including those that a metric left out.
     pub samples: u64,
+    /// The [name](crate::ModelHold::version) of the model that was scored, if it was held.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// If the schema has a `negative_sampling_rate`, whether the data was taken as sampled. The
     /// metrics describe complete data either way.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -195,7 +198,7 @@ impl Scorer {
                 "user_auc covers one user in {stride}, because the data exceeds {USER_ROWS_MAX} rows"
             ));
         }
-        Report { samples: self.samples, sampled, scores, labels, warnings }
+        Report { samples: self.samples, version: None, sampled, scores, labels, warnings }
     }
 }
 

@@ -4,13 +4,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use downpour_core::protocol::task_queue::{RunKey, order_id};
 use downpour_data::{CheckOptions, DataCheck};
 
 use super::reader::Assignment;
 use super::sharing::{Share, Sharing};
-use super::{LoopOptions, Step, Steps, TrainBuilder};
-use crate::job::Job;
+use super::{LoopOptions, Passes, Step, Steps, TrainBuilder};
+use crate::job::{Job, ModelHold};
 use crate::metrics::{Objective, Report, Scorer};
+use crate::records::data_id;
 use crate::spec::{Features, Layout, Source};
 use crate::tasks::{ReadOptions, StartPosition};
 use crate::{Error, Result};
@@ -25,6 +27,7 @@ pub struct EvaluateBuilder {
     objective: Option<Objective>,
     is_sampled: bool,
     sharing: Option<Sharing>,
+    warnings: Vec<String>,
 }
 
 /// What an evaluation reads.
@@ -55,6 +58,7 @@ pub struct Evaluation {
     steps: Steps,
     reading: Reading,
     share: Option<Share>,
+    warnings: Vec<String>,
     /// Accumulates the metrics. Add the model's output for each step to it.
     pub scorer: Scorer,
 }
@@ -65,7 +69,13 @@ impl Job {
         let mut steps = self.loop_over(source, features);
         steps.checks = CheckOptions::EVALUATION;
         steps.read_options = ReadOptions { batch_size: 4096, shuffle: false, ..steps.read_options };
-        EvaluateBuilder { steps, objective: None, is_sampled: false, sharing: None }
+        EvaluateBuilder {
+            steps,
+            objective: None,
+            is_sampled: false,
+            sharing: None,
+            warnings: Vec::new(),
+        }
     }
 }
 
@@ -102,6 +112,40 @@ impl EvaluateBuilder {
         self
     }
 
+    /// Makes the report warn if the job has trained on the data before this program has come to
+    /// it, as after a restart. It knows only loops with the default seed or without shuffling.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn after(mut self, passes: &Passes) -> Result<Self> {
+        let job = &self.steps.job;
+        let Ok((_, dataset)) = &self.steps.opened else { return Ok(self) };
+        if self.steps.stream().is_some() || job.stopping() || !job.connection().is_worker() {
+            return Ok(self);
+        }
+        let data = data_id(dataset.as_ref())?;
+        for seed in [Some(TrainBuilder::READ_DEFAULT.seed), None] {
+            if passes.is_behind(job, RunKey::first(&order_id(&data, seed)))? {
+                let warning = "an earlier run or another worker has already trained the model on \
+                               this data, so these are not the metrics of unseen data";
+                job.warning_log().warn("evaluated after training", warning);
+                self.warnings.push(warning.into());
+                break;
+            }
+        }
+        Ok(self)
+    }
+
+    /// Calls [`Job::hold_model`], unless this worker only assists one that has. Call it before
+    /// [`EvaluateBuilder::start`], or the evaluation reads each row as it is at that moment.
+    ///
+    /// # Errors
+    /// Fails as [`Job::hold_model`] does.
+    pub fn hold_model(&self) -> Result<Option<ModelHold>> {
+        let assists = matches!(self.sharing, Some(Sharing::Assistant(_)));
+        (!assists).then(|| self.steps.job.hold_model()).transpose()
+    }
+
     /// Waits until earlier pushes are applied, then starts reading and pulling.
     ///
     /// # Errors
@@ -125,7 +169,8 @@ impl EvaluateBuilder {
         // The dense weights are pulled with the first batch and must include all earlier pushes.
         self.steps.job.wait_for_pushes()?;
         // After a stop signal, the first step reports it.
-        if !self.steps.job.stopping() {
+        // A hold has checked the model, and a later import waits for it.
+        if !self.steps.job.stopping() && !self.steps.job.session().holds_model() {
             self.steps.job.connection().require_whole_model()?;
         }
         let (layout, data) = self.steps.check_data()?;
@@ -149,7 +194,7 @@ impl EvaluateBuilder {
         };
         let reading = Reading { job, options, data: (layout, data) };
         let steps = reading.start(if share.is_some() { 0..0 } else { 0..usize::MAX })?;
-        Ok(Evaluation { steps, reading, share, scorer })
+        Ok(Evaluation { steps, reading, share, warnings: self.warnings, scorer })
     }
 }
 
@@ -192,6 +237,7 @@ impl Evaluation {
         for warning in &report.warnings {
             self.steps.job.warning_log().warn(&format!("sampled {:?}", report.sampled), warning);
         }
+        report.warnings.extend_from_slice(&self.warnings);
         if let Some(data) = &self.steps.data {
             report.warnings.extend(data.warnings()?);
         }

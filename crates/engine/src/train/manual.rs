@@ -335,6 +335,13 @@ impl ManualLoop {
 
     fn send(&mut self, push: &Push, grant: &StepInfo, span: &Span) -> Result<()> {
         let session = self.context.session.clone();
+        // Unlike the push itself, this wait ends with a stop signal.
+        if session.is_held_back() {
+            self.run(async |_| {
+                session.wait_for_held_back(false).await;
+                Ok(())
+            })?;
+        }
         let round = grant.round(&session.state().view);
         let pulled = self.pulled.clone();
         self.grant = None;

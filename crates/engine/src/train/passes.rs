@@ -6,12 +6,14 @@ use std::time::Duration;
 use downpour_client::{Error as ClientError, RejectionKind};
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::hash::salt;
+use downpour_core::id::SessionId;
 use downpour_core::protocol::task_queue::{RunKey, Visit};
 use downpour_model::properties::INHERITED_RUNS;
 use downpour_model::training_data::InheritedRuns;
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 
+use super::chief::{JOIN_TIMEOUT, wait_for_chief};
 use super::{Steps, TrainBuilder, Validation};
 use crate::job::Job;
 use crate::{Error, Result};
@@ -31,6 +33,9 @@ pub struct Passes {
     /// A copy of the job's attachment, and its name.
     #[serde(skip)]
     inherited: (Option<AttachmentName>, InheritedRuns),
+    /// The session in which the last loop started.
+    #[serde(skip)]
+    session: Option<SessionId>,
 }
 
 /// One training loop.
@@ -172,6 +177,7 @@ impl Passes {
         next.add_epochs(epochs, keeps_best)?;
         let is_stream = builder.stream().is_some();
         next.is_inherited = !is_stream && self.is_inherited(&next, &job, &status)?;
+        self.let_chief_begin(&next, &job, &status)?;
         let started = if is_stream {
             // Each loop on a stream goes on where the last one ended.
             builder.start().map(Some)
@@ -189,7 +195,45 @@ impl Passes {
             started => started?,
         };
         self.record(next);
+        self.session = Some(job.session().id());
         Ok(steps)
+    }
+
+    /// Waits for the chief if `next` would give the job new work.
+    fn let_chief_begin(&self, next: &Pass, job: &Job, status: &v1::JobStatus) -> Result<()> {
+        let is_current = status.run.is_some_and(|run| run.is_current);
+        let adds_work = match &status.task_queue {
+            // An untrained model is not worth waiting for.
+            None => !job.stopping() && job.warm_starter().is_warm_started()?,
+            Some(queue) if is_current => {
+                let is_stopped = queue.validation.as_ref().is_some_and(|state| state.stopped);
+                let has_fewer = queue.plan.as_ref().is_some_and(|plan| plan.epochs < next.epochs);
+                queue.is_finished() && queue.stream.is_none() && has_fewer && !is_stopped
+            }
+            Some(queue) => queue.is_finished(),
+        };
+        // Only workers that were launched together are known to share their first loop.
+        let is_launched = job.session().round_options().membership.is_some();
+        if !adds_work || next.is_inherited || is_left(status) {
+            return Ok(());
+        }
+        let grace = match self.session {
+            None if !is_launched && self.visits.is_empty() => return Ok(()),
+            Some(session) if session == job.session().id() => Duration::ZERO,
+            None if !is_launched => Duration::ZERO,
+            // After a start or a restore, the chief may still be joining the job.
+            _ => JOIN_TIMEOUT,
+        };
+        wait_for_chief(job, status.task_queue.as_ref(), grace)
+    }
+
+    /// Returns true if the job has begun a plan that this program has not turned to.
+    pub(super) fn is_behind(&self, job: &Job, plan: RunKey) -> Result<bool> {
+        if self.visits.contains_key(&plan.0) {
+            return Ok(false);
+        }
+        let status = status_with(job, v1::RunQuery { run: Some(plan.0), name: None })?;
+        Ok(status.run.is_some_and(|run| run.is_current || run.is_left))
     }
 
     /// Records that the last loop has reached its end. Otherwise the next one continues its epochs.

@@ -375,6 +375,9 @@ impl TrainPipeline {
                 pulls.push_back(load(session, work, read_delay, permission, wanted, span));
                 continue;
             }
+            // A push would wait for the hold inside its branch, while the pulls time out.
+            let obeys_holds = plan.poll_commands && !self.dense_once;
+            let is_held_back = obeys_holds && self.session.is_held_back();
             batch_wanted = batch_wanted.or_else(|| plan.poll_reader.then(SystemTime::now));
             tokio::select! {
                 grant = clocks.start_step(), if plan.poll_clock => {
@@ -414,7 +417,8 @@ impl TrainPipeline {
                         scheduler.on_end();
                     }
                 }
-                command = self.commands.recv(), if plan.poll_commands => match command {
+                () = self.session.wait_for_held_back(!is_held_back), if obeys_holds => {}
+                command = self.commands.recv(), if plan.poll_commands && !is_held_back => match command {
                     None => scheduler.on_commands_closed(),
                     Some(Command::Skip(clock)) => {
                         if let Some(OpenStep { number, batch, since, round, slot, is_in_fixed_round, .. }) =

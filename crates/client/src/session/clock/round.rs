@@ -54,6 +54,12 @@ impl Session {
         *known = stage.max(*known);
     }
 
+    /// Returns [`SessionOptions::rounds`](crate::SessionOptions::rounds).
+    #[must_use]
+    pub fn round_options(&self) -> RoundOptions {
+        self.0.options.rounds
+    }
+
     pub(super) fn stage(&self) -> Stage {
         *self.0.stage.lock()
     }
@@ -196,7 +202,8 @@ impl Patience {
         let round = grant.last_round.as_ref().map_or(0, |round| round.number);
         let has_moved = self.round.replace(round).is_some_and(|previous| previous != round);
         let is_awaited = !grant.awaited_workers.is_empty() || !grant.awaited_sessions.is_empty();
-        if has_moved || !is_awaited || session.paused() || session.barrier_requested() {
+        let is_stopped = session.paused() || session.barrier_requested() || session.is_held_back();
+        if has_moved || !is_awaited || is_stopped {
             self.since = Instant::now();
             self.warnings = 0;
             return Ok(());
