@@ -2,10 +2,11 @@
 
 import logging
 import math
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+import traceback
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import Any, TypedDict
 
@@ -25,6 +26,7 @@ from downpour._training._loader import Loader, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._optimizer import Optimizer
 from downpour._training._precision import Precision, PrecisionSource
+from downpour._training._session import may_be_caused_by_batch
 from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch
@@ -33,16 +35,13 @@ from downpour.data._schema import Schema, SchemaSource
 from downpour.data._signature import Output, Outputs, Signature
 from downpour.data._source import Data
 from downpour.data._stream import Stream, as_stream
-from downpour.errors import DataError, DownpourError, UsageError
+from downpour.errors import DataError, UsageError
 
 _log = logging.getLogger("downpour")
 
 #: Without `epochs`, training ends after this many epochs without a better score.
 _PATIENCE = 2
 _EPOCHS_MAX = 100
-#: A stream stops at the third failing batch among this many, because the model must be at fault.
-_RECENT_BATCHES = 200
-_FAILURES_MAX = 2
 
 
 class EpochLoss(TypedDict):
@@ -132,9 +131,7 @@ def fit(
         if loader.schema.labels and not loader.options.has_schema_loss:
             check = LabelCheck(module, loss)
             cleanup.enter_context(check.watching())
-        read = cleanup.enter_context(closing(iter(loader)))
-        batches = _export.storing_network(worker, read) if isinstance(data, Stream) else read
-        history = run.train(loader, batches, optimizer, check or loss)
+        history = run.train(loader, partial(_batches, worker, loader), optimizer, check or loss)
     for warning in filter(None, [casting.warning(), check.warning() if check else None]):
         model.native.warn(warning)
     if is_open_ended and not loader.stopped_early and run.validated_epochs == _EPOCHS_MAX:
@@ -150,6 +147,12 @@ def fit(
             for batch in islice(Dataset(data, loader.schema, shard=False, skip_malformed=True), 1):
                 model.batch = batch
     return history
+
+
+def _batches(worker: Worker, loader: Loader) -> Generator[Batch, None, None]:
+    with closing(iter(loader)) as read:
+        is_stream = isinstance(loader.source, Stream)
+        yield from _export.storing_network(worker, read) if is_stream else read
 
 
 def _move(module: torch.nn.Module, device: torch.device) -> bool:
@@ -194,8 +197,6 @@ class Run:
         self._validations: list[dict[str, object]] = []
         #: The last epoch after which this worker has validated.
         self.validated_epochs = 0
-        #: Whether each of the latest batches of a stream has failed.
-        self._failures: deque[bool] = deque(maxlen=_RECENT_BATCHES)
 
     def record_validation(self, metrics: Mapping[str, object]) -> None:
         self.validated_epochs = max(self.validated_epochs, self._epoch)
@@ -204,7 +205,7 @@ class Run:
     def train(
         self,
         loader: Loader,
-        batches: Iterator[Batch],
+        read: Callable[[], Generator[Batch, None, None]],
         optimizer: Optimizer,
         loss_of: Callable[[Batch], Tensor],
     ) -> History:
@@ -220,12 +221,14 @@ class Run:
             self._precision.scaled(loss * share).backward()
             return loss
 
-        with torch.enable_grad(), self._precision.suspended():
-            for batch in batches:
-                if (loss := self._attempt(loader, compute, batch)) is not None:
-                    is_applied = self._precision.step(optimizer, loss)
+        def run_loop() -> None:
+            with closing(read()) as batches, torch.enable_grad(), self._precision.suspended():
+                for batch in batches:
+                    is_applied = self._precision.step(optimizer, compute(batch))
                     # The step has copied the loss to the host, together with the gradients.
                     self._record(batch, self._step.last_loss if is_applied else None)
+
+        self._repeat_after_failures(run_loop, loader)
         return {
             "train": list(self._epochs.values()),
             "validation": self._validations,
@@ -233,33 +236,36 @@ class Run:
             "stopped_early": loader.stopped_early,
         }
 
-    def _attempt(
-        self, loader: Loader, compute: Callable[[Batch], Tensor], batch: Batch
-    ) -> Tensor | None:
-        """Returns the loss, or `None` for a batch of a stream on which the model fails twice."""
-        source = loader.source
-        if self._group is not None:
-            # The other ranks would wait for this one's gradients.
-            return compute(batch)
-        # At the end of the data, a batch would be dropped without proof that the model works.
-        if not isinstance(source, Stream) or not (source.follow or self._step.has_pushed):
-            return compute(batch)
-        for _ in range(2):
+    def _repeat_after_failures(self, run_loop: Callable[[], None], loader: Loader) -> None:
+        """Runs the loop to its end. The job divides and skips the batches that fail."""
+        failure: Exception | None = None
+        while True:
             try:
-                loss = compute(batch)
-            except (DownpourError, MemoryError, torch.OutOfMemoryError):
-                raise
+                return run_loop()
             except Exception as error:
-                if sum(self._failures) >= _FAILURES_MAX:
+                if failure is not None and self._step.require_job().has_too_many_failures():
+                    raise failure from error
+                if not self._goes_on_after(error, loader, has_retried=failure is not None):
                     raise
+                # Its frames hold the tensors of the step, which may have used up the memory.
+                traceback.clear_frames(error.__traceback__)
                 failure = error
-            else:
-                self._failures.append(False)
-                return loss
-        self._failures.append(True)
-        records = loader.reject_batch()
-        _log.warning("skipped a batch on which the model fails: %s", records, exc_info=failure)
-        return None
+
+    def _goes_on_after(self, error: Exception, loader: Loader, has_retried: bool) -> bool:
+        """Counts a failure for the current batch. Returns whether the loop should start again."""
+        if not may_be_caused_by_batch(error):
+            return False
+        counted = self._step.require_job().report_failure()
+        # The ranks of a group cannot leave a step on their own, and CUDA does not recover.
+        if counted is None or self._group is not None or "CUDA error" in str(error):
+            return False
+        # Nobody may be there to restart the worker of a stream.
+        is_unattended = isinstance(loader.source, Stream) and self._step.has_pushed
+        if not (counted == "record" or has_retried or is_unattended):
+            return False
+        _log.warning("training has failed on a batch, and tries again: %r", error)
+        self._step.abandon()
+        return True
 
     def _record(self, batch: Batch, loss: float | None) -> None:
         # `Loader.best` counts epochs from 1 too.

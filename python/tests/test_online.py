@@ -411,7 +411,7 @@ def test_the_limit_judges_evaluation_mode(cluster, job, folder):
     assert "the AUC was" in stream_command(cluster, job, "show")["breach"]
 
 
-def test_fit_skips_a_failing_batch_but_not_a_failing_model(cluster, job, folder, caplog):
+def test_fit_skips_a_failing_record_but_not_a_failing_model(cluster, job, folder, caplog):
     counter = Counter(job)
 
     def fit(poison):

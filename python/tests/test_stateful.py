@@ -297,6 +297,25 @@ class Lifecycle(RuleBasedStateMachine):
         self.forget_checkpoints_of_this_life()
         self.record("own", self.job.save())
 
+    @rule(deadly=st.sampled_from(KEYS), size=st.integers(2, 7))
+    def meet_a_record_that_kills_its_worker(self, deadly, size):
+        options = {"seed": next(self.numbers), "pipeline_depth": 1}
+
+        def survives():
+            self.join()
+            with doomed(self.job.loader({"key": list(KEYS)}, SCHEMA, size, **options)) as batches:
+                for batch in batches:
+                    if deadly in batch["key"]:
+                        self.fail("evict")
+                        return False
+                    self.counter.push(batch["key"])
+            return True
+
+        assert [survives() for _ in range(5)] == [False] * 4 + [True]
+        self.count([key for key in KEYS if key != deadly])
+        self.forget_checkpoints_of_this_life()
+        self.record("own", self.job.save())
+
     @rule(keys=some_keys)
     def fetch_ahead_and_validate(self, keys):
         validation = downpour.Validation(lambda: {"auc": 0.5})

@@ -155,6 +155,8 @@ class LoaderOptions:
     sampled: bool = False
     #: Whether a training loop helps with the validations of other workers.
     assists: bool = False
+    #: The size of the pieces in which a batch is tried after it has failed twice.
+    smallest_batch: int = 1
     sharing: Sharing | None = None
 
 
@@ -354,22 +356,6 @@ class Loader:
             self._progressive.stop_watching()
             self._progressive.score(batch, logits)
 
-    def reject_batch(self) -> str:
-        """Counts the current batch of a `Stream` as malformed, and returns where its records are.
-
-        Call this in place of `optimizer.step()` if the model cannot train on the batch. The job
-        keeps the batch until a later step succeeds or the stream ends.
-
-        Raises:
-            UsageError: The loader is not iterating over a stream.
-        """
-        if self._worker.require_model().group is not None:
-            raise UsageError("reject_batch would leave the other ranks of a process group waiting")
-        if self._loop is None or self._progressive is None:
-            raise UsageError("reject_batch applies only to the current batch of a Stream")
-        self._worker.require_model().step.abandon()
-        return self._loop.native.reject_batch()
-
     def __reduce__(self) -> NoReturn:
         raise TypeError("a Loader cannot be pickled; give a DataLoader a downpour.Dataset instead")
 
@@ -390,7 +376,9 @@ class Loader:
 
     def _start(self, model: AttachedModel, leader: Leader | None) -> Loop:
         self._check_model(model)
-        options = self.options
+        # BatchNorm needs two samples, and so does a retriever that takes its negatives from them.
+        is_paired = _has_batch_norm(model) or hasattr(model.root, "item_vectors")
+        options = replace(self.options, smallest_batch=2 if is_paired else 1)
         if leader is not None:
             # The rows of a part are pulled when the model asks for them, so nothing overlaps.
             size = leader.ranks * options.train_options.batch_size
@@ -485,7 +473,7 @@ class Loader:
         step = model.step
         loop = self._loop = self._start(model, leader)
         smallest = 1
-        if trains and any(map(_torch_private.is_batch_norm, model.module.modules())):
+        if trains and _has_batch_norm(model):
             smallest = min(2, self.options.train_options.batch_size)
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
         # `psctl local` draws its own for training.
@@ -634,6 +622,10 @@ class ScoredLoader(Loader):
     def add_results(self, results: torch.Tensor, kinds: list[str]) -> None:
         assert self._loop is not None
         self._loop.native.score(results.to("cpu", torch.float32).numpy().ravel(), kinds)
+
+
+def _has_batch_norm(model: AttachedModel) -> bool:
+    return any(map(_torch_private.is_batch_norm, model.module.modules()))
 
 
 def _advance(

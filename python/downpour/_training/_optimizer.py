@@ -348,7 +348,7 @@ class Optimizer(torch.optim.Optimizer):
 
         Raises:
             NonFiniteError: The loss or a gradient is not finite. Nothing is pushed, and in "sync"
-                mode the other workers skip their steps.
+                mode the other workers skip their steps, unless the batch is from `Job.loader`.
             ClusterTimeoutError: A worker has not come within the job's `round_timeout`.
             ClusterError: This or an earlier push failed.
             UsageError: A schedule counts samples, and such a model needs `samples` for that.

@@ -16,7 +16,7 @@ from downpour._training._computation import Computation
 from downpour._training._saves import Saves
 from downpour.data._keys import KeyKinds, Keys
 from downpour.data._schema import Schema
-from downpour.errors import ClosedError, DownpourError
+from downpour.errors import ClosedError, DownpourError, NonFiniteError
 from downpour.nn._stamp import Checkpoint, Stamp
 
 Event = _native.LoopStep | _native.ValidationDue | _native.LoopEnd
@@ -259,4 +259,13 @@ class Session:
         native = self.native
         self._handle = None
         self.close_loop()
-        native.abort(error is not None and not _signals.is_stop(error))
+        failed = error is not None and not _signals.is_stop(error)
+        native.abort(failed, may_be_caused_by_batch(error))
+
+
+def may_be_caused_by_batch(error: BaseException | None) -> bool:
+    """Returns whether an error counts as a failed attempt at the batches that the program holds."""
+    if isinstance(error, DownpourError):
+        return isinstance(error, NonFiniteError)
+    # A handler of SIGTERM may fail in its own way.
+    return isinstance(error, Exception) and not _signals.is_terminated()

@@ -1,0 +1,207 @@
+"""A record on which training fails is found and skipped, and all others are trained once."""
+
+import json
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pandas as pd
+import pytest
+import torch
+from clusters import Counter, counts, steps_in_groups
+from exactly_once import SCHEMA
+from support import psctl
+
+import downpour
+from downpour.errors import DataError, NonFiniteError
+
+KEYS = range(1, 41)
+BAD = 19
+#: The options with which a batch has the keys from 17 to 24.
+ORDER = {"batch_size": 8, "shuffle": False}
+
+
+class RecordError(Exception):
+    pass
+
+
+@pytest.fixture
+def name(job):
+    """The name of a job that has no worker."""
+    job.close()
+    return job.name
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "events").mkdir()
+    pd.DataFrame({"key": KEYS}).to_parquet(tmp_path / "events/0.parquet")
+    return tmp_path / "events/0.parquet"
+
+
+def starts_needed(cluster, name, work, error=RecordError):
+    for start in range(1, 10):
+        with suppress(error), cluster.job(name) as job:
+            work(job)
+            return start
+    pytest.fail("the job does not get past the record")
+
+
+def untrained(cluster, name):
+    """Returns the keys that were not trained. The job must have counted them."""
+    with cluster.open(name) as job:
+        trained = dict(zip(KEYS, counts(job, KEYS), strict=True))
+    assert set(trained.values()) <= {0, 1}
+    missing = [key for key, count in trained.items() if not count]
+    described = json.loads(psctl(cluster, "job", "describe", name, "-o", "json"))
+    assert described["data"]["failed_records"] == len(missing)
+    return missing
+
+
+def checked(keys):
+    if BAD in keys:
+        raise RecordError
+    return keys
+
+
+def nan_loss(counter, bad=(BAD,)):
+    def loss(batch):
+        factor = torch.nan if set(batch["key"].tolist()) & set(bad) else 1.0
+        # `fit` scales the loss of a piece by its share of a batch.
+        return -counter.table(batch["key"]).sum() * factor * ORDER["batch_size"] / len(batch)
+
+    return loss
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_loop_gets_past_a_record_that_raises(cluster, name, file, is_stream, caplog):
+    def work(job):
+        counter = Counter(job)
+        data = downpour.Stream(file.parent, follow=False) if is_stream else file
+        for batch in job.loader(data, SCHEMA, **ORDER):
+            counter.push(checked(batch["key"]))
+
+    assert starts_needed(cluster, name, work) == 5
+    assert untrained(cluster, name) == [BAD]
+    assert f"0.parquet row {BAD}" in caplog.text
+
+
+@pytest.mark.parametrize(("is_stream", "starts"), [(False, 3), (True, 1)])
+def test_fit_gets_past_a_record_whose_loss_is_nan(cluster, name, file, is_stream, starts):
+    def work(job):
+        counter = Counter(job)
+        data = downpour.Stream(file.parent, follow=False) if is_stream else file
+        job.fit(counter, data, SCHEMA, loss=nan_loss(counter), **ORDER)
+
+    assert starts_needed(cluster, name, work, NonFiniteError) == starts
+    assert untrained(cluster, name) == [BAD]
+
+
+def test_batch_norm_gets_pairs(cluster, name, file):
+    def work(job):
+        counter = Counter(job)
+        counter.norm = torch.nn.BatchNorm1d(1, affine=False, track_running_stats=False)
+        counter.attach(job, downpour.optim.SGD(lr=1.0))
+        for batch in job.loader(file, SCHEMA, **ORDER):
+            counter.push(checked(batch["key"]))
+
+    assert starts_needed(cluster, name, work) == 5
+    assert untrained(cluster, name) == [BAD, BAD + 1]
+
+
+def test_a_batch_that_was_fetched_ahead_is_not_at_fault(cluster, name, file):
+    def work(job):
+        counter = Counter(job)
+        counter.table.register_forward_pre_hook(lambda table, keys: (checked(*keys),))
+        loader = job.loader(file, SCHEMA, **ORDER)
+        loader.look_ahead = 1
+        list(steps_in_groups(counter, iter(loader), 1, 1))
+
+    assert starts_needed(cluster, name, work) == 5
+    assert untrained(cluster, name) == [BAD]
+
+
+@pytest.mark.parametrize("stop", [KeyboardInterrupt, SystemExit])
+def test_stops_do_not_count(cluster, name, file, stop):
+    for _ in range(5):
+        with suppress(stop), cluster.job(name) as job:
+            Counter(job)
+            for batch in job.loader(file, SCHEMA, **ORDER):
+                assert len(batch) == 8
+                raise stop(143)
+
+
+@pytest.mark.parametrize("rows", [6, 40])
+def test_a_model_that_always_fails_loses_no_record(cluster, name, rows):
+    data = {"key": list(KEYS[:rows])}
+    for _ in range(3):
+        with pytest.raises(NonFiniteError) as failure, cluster.job(name) as job:
+            counter = Counter(job)
+            job.fit(counter, data, SCHEMA, loss=nan_loss(counter, KEYS), **ORDER)
+    assert isinstance(failure.value.__cause__, DataError)
+    with cluster.job(name) as job:
+        counter = Counter(job)
+        job.fit(counter, data, SCHEMA, loss=nan_loss(counter, []), **ORDER)
+        assert counts(job, data["key"]) == pytest.approx([1] * rows)
+
+
+def test_the_other_member_of_a_round_keeps_its_batches(cluster, job, file):
+    def work(own):
+        counter = Counter(own)
+        for batch in own.loader(file, SCHEMA, batch_size=1, shuffle=False):
+            counter.optimizer.zero_grad()
+            nan_loss(counter)(batch).backward()
+            counter.optimizer.step()
+
+    def member(index):
+        for _ in range(9):
+            options = {"worker": index, "workers": 2, "round_timeout": 60}
+            with suppress(NonFiniteError), cluster.job(job.name, **options) as own:
+                return work(own)
+        pytest.fail("the job does not get past the record")
+
+    job.consistency = "sync"
+    job.close()
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(member, range(2)))
+    with cluster.open(job.name) as opened:
+        trained = dict(zip(KEYS, counts(opened, KEYS), strict=True))
+    assert [key for key, count in trained.items() if not count] == [BAD]
+
+
+DIES_WITH_ITS_CLUSTER = """
+import os, signal, sys
+import torch
+import downpour
+
+def work():
+    with downpour.connect() as cluster:
+        with cluster.job("shop", shards=1, checkpoints=sys.argv[2]) as job:
+            table = downpour.nn.Embedding("key", 1, init=downpour.init.Constant(0.0))
+            optimizer = job.optimizer(table, sparse=downpour.optim.SGD(lr=1.0))
+            schema = {"dim": 1, "key": [{"column": "key", "raw": True}]}
+            for batch in job.loader(sys.argv[1], schema, 8, shuffle=False):
+                if 19 in batch["key"]:
+                    os.killpg(0, signal.SIGKILL)
+                table(batch["key"]).sum().neg().backward()
+                optimizer.step()
+            print(job.table("key").read(range(1, 41))[:, 0].tolist(), flush=True)
+
+# The starts share their imports.
+torch.optim.SGD([torch.zeros(1)])
+for start in range(5):
+    if not (child := os.fork()):
+        os.setsid()
+        work()
+        os._exit(0)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == (-9 if start < 4 else 0)
+"""
+
+
+def test_attempts_outlive_a_cluster_that_dies_too(file, tmp_path):
+    location = tmp_path / "checkpoints"
+    command = [sys.executable, "-c", DIES_WITH_ITS_CLUSTER, file, location]
+    result = subprocess.run(command, check=True, stdout=subprocess.PIPE, timeout=240)
+    assert json.loads(result.stdout) == [int(key != BAD) for key in KEYS]
+    assert not list(location.glob(".attempts-*"))
