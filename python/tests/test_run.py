@@ -155,6 +155,30 @@ def test_all_nodes_exit_with_the_status_of_a_failed_worker(node, tmp_path, capfd
     assert not list(tmp_path.rglob("*.key"))
 
 
+@pytest.mark.parametrize(
+    ("status", "number"),
+    [(0, signal.SIGTERM), pytest.param(7, signal.SIGKILL, marks=pytest.mark.full)],
+)
+def test_a_node_that_returns_late_has_the_runs_status(node, tmp_path, capfd, status, number):
+    script = f"""[ $RANK = 1 ] && exit
+        until [ -e go ]; do sleep 0.1; done; exit {status}"""
+    nodes = [node(rank, 2, script) for rank in range(2)]
+    errors = []
+
+    def has_finished():
+        errors.append(capfd.readouterr().err)
+        return "node 1 have finished" in "".join(errors)
+
+    wait_until(has_finished, 180)
+    nodes[1].send_signal(number)
+    nodes[1].wait(180)
+    (tmp_path / "go").touch()
+    assert statuses(nodes[:1]) == [status]
+    assert statuses([node(1, 2, script, "--timeout=1s")]) == [status]
+    assert not list(tmp_path.glob(".local/state/downpour/runs/*"))
+    assert statuses([node(1, 2, script, "--timeout=1s")]) == [1], "this is another run"
+
+
 def test_a_failure_after_the_signal_of_a_peer_is_a_stop(node, tmp_path):
     script = """trap 'touch gone; exit' TERM; touch ran-$RANK
         until [ -e gone ]; do sleep 0.1; done; exit 7"""

@@ -112,6 +112,10 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['batch.kubernetes.io/controller-uid']
+            # A pod that restarts after the end of the run reads its outcome from here. The
+            # `+` keeps the folder from being taken for a job.
+            - name: XDG_STATE_HOME
+              value: /checkpoints/+state
             # PyTorch would otherwise use every core of the node.
             - name: OMP_NUM_THREADS
               value: "1"
