@@ -149,10 +149,11 @@ def fit(
     return history
 
 
-def _batches(worker: Worker, loader: Loader) -> Generator[Batch, None, None]:
+def _batches(worker: Worker, loader: Loader, is_first: bool) -> Generator[Batch, None, None]:
+    """Iterates over a loader. `is_first` is false if a failed loop has already taken a step."""
     with closing(iter(loader)) as read:
-        is_stream = isinstance(loader.source, Stream)
-        yield from _export.storing_network(worker, read) if is_stream else read
+        stores_network = is_first and isinstance(loader.source, Stream)
+        yield from _export.storing_network(worker, read) if stores_network else read
 
 
 def _move(module: torch.nn.Module, device: torch.device) -> bool:
@@ -205,7 +206,7 @@ class Run:
     def train(
         self,
         loader: Loader,
-        read: Callable[[], Generator[Batch, None, None]],
+        read: Callable[[bool], Generator[Batch, None, None]],
         optimizer: Optimizer,
         loss_of: Callable[[Batch], Tensor],
     ) -> History:
@@ -222,7 +223,8 @@ class Run:
             return loss
 
         def run_loop() -> None:
-            with closing(read()) as batches, torch.enable_grad(), self._precision.suspended():
+            batches = read(self._epoch == 0)
+            with closing(batches), torch.enable_grad(), self._precision.suspended():
                 for batch in batches:
                     is_applied = self._precision.step(optimizer, compute(batch))
                     # The step has copied the loss to the host, together with the gradients.
@@ -259,12 +261,12 @@ class Run:
         # The ranks of a group cannot leave a step on their own, and CUDA does not recover.
         if counted is None or self._group is not None or "CUDA error" in str(error):
             return False
+        self._step.discard()
         # Nobody may be there to restart the worker of a stream.
         is_unattended = isinstance(loader.source, Stream) and self._step.has_pushed
         if not (counted == "record" or has_retried or is_unattended):
             return False
         _log.warning("training has failed on a batch, and tries again: %r", error)
-        self._step.abandon()
         return True
 
     def _record(self, batch: Batch, loss: float | None) -> None:

@@ -110,6 +110,20 @@ def test_batch_norm_gets_pairs(cluster, name, file):
     assert untrained(cluster, name) == [BAD, BAD + 1]
 
 
+def test_fit_drops_the_statistics_of_a_failed_step(job, file):
+    counter = Counter(job)
+    counter.norm = torch.nn.BatchNorm1d(1, affine=False)
+    counter.attach(job, downpour.optim.SGD(lr=1.0))
+
+    def loss(batch):
+        result = nan_loss(counter)(batch)
+        counter.norm(1e15 * (batch["key"] == BAD).float().unsqueeze(1))
+        return result
+
+    job.fit(counter, downpour.Stream(file.parent, follow=False), SCHEMA, loss=loss, **ORDER)
+    assert counter.norm.running_mean == 0
+
+
 def test_a_batch_that_was_fetched_ahead_is_not_at_fault(cluster, name, file):
     def work(job):
         counter = Counter(job)

@@ -240,11 +240,15 @@ class Mirror:
     def forget_changes(self) -> None:
         """Makes the next write undo the changes that the job has yet to get."""
         self._assignments.clear()
+        self.forget_forward_passes()
+        for weight in self.owned_weights:
+            weight.forget_changes()
+
+    def forget_forward_passes(self) -> None:
+        """Like `forget_changes`, for only the buffers."""
         self._forget_statistics()
         for buffer in self.merged_buffers:
             buffer.forget_changes()
-        for weight in self.owned_weights:
-            weight.forget_changes()
 
     def _forget_statistics(self) -> None:
         self._has_unpushed_statistics = False

@@ -464,6 +464,11 @@ class Step:
         self._abandoned_samples = samples
         self.forget_rows()
 
+    def discard(self) -> None:
+        """Ends a step that has failed. Its batch could distort the statistics for a long time."""
+        self.abandon()
+        self._mirror.forget_forward_passes()
+
     def _end(self, state: State) -> None:
         self._state = state
         self._step_values = {}
