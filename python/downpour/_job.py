@@ -242,6 +242,7 @@ class Job:
         _check.instance("model", model, torch.nn.Module, "a torch.nn.Module")
         ownership = ownership_of(model) if is_for_workers(dense) else Ownership.SERVERS
         self._worker.recover()
+        self._session.lead_loops()
         attached = self._worker.new_model(model, True, ownership, buffers)
         self._worker.end_training()
         is_loaded = attached.apply_loaded_state()
@@ -402,7 +403,8 @@ class Job:
         All workers of the job share the data, and may join or fail at any time. The job records
         which parts are done, so a restarted program resumes. Each complete iteration trains
         `epochs` more epochs. Call `optimizer.step()` at most once per batch. The ranks of a process
-        group get equally many batches (docs/reference/process-groups.md#the-loader).
+        group get equally many batches (docs/reference/process-groups.md#the-loader). Between two
+        iterations, the other workers wait until the chief begins the next one or leaves the job.
 
         Each iteration lists the files and checks them before its first batch. An unfinished run
         keeps the files that it started with, and a Delta table stays at the
@@ -550,6 +552,10 @@ class Job:
     ) -> dict[str, Any]:
         """Scores the model on all of `data`, in evaluation mode and without creating rows.
 
+        The other workers wait meanwhile, so one version of the model scores all rows. They also let
+        the chief begin each further `fit` or `loader`, so its evaluation before that call sees
+        nothing of that call's data (docs/reference/evaluation.md#which-model-is-scored).
+
         Args:
             predict: Returns logits or probabilities for binary labels and predictions otherwise, in
                 the shape of `batch.labels`. Default: the attached model, called with the batch.
@@ -579,11 +585,15 @@ class Job:
             `samples`, `auc`, `logloss`, `normalized_entropy`, `calibration`, `accuracy`, `rmse` and
             `user_auc` (the group AUC, weighted by each user's rows) of the first label. A retrieval
             model has `samples`, `items`, the metrics at `k`, and those of the most popular items in
-            `popularity` (docs/reference/evaluation.md).
+            `popularity`. `version` names the model (docs/reference/evaluation.md).
 
             A metric that is undefined is `None`, and `coverage` gives the reason. With several
             labels, `labels` has the metrics of each. If the data or the loss has problems,
             `warnings` lists them. Files without the schema's `weight` column have weight 1.
+
+        Raises:
+            UsageError: The model has changed during the evaluation, or a process group without this
+                process is training it.
         """
         self._worker.require_model()
         if shared and predict is not None and not isinstance(shared, str):
@@ -593,9 +603,8 @@ class Job:
             )
         loader = self.loader(data, schema, batch_size, train=False, progress=progress)
         retrieval = _retrieval.Options(items, exclude, item_feature)
-        sharing = _evaluate.as_peer(self._worker, shared, outputs) if shared else None
         return _evaluate.evaluate(
-            self._worker, loader, retrieval, predict, outputs, k, bool(sampled), sharing
+            self._worker, loader, retrieval, predict, outputs, k, bool(sampled), shared=shared
         )
 
     def log_metrics(self, metrics: Mapping[str, SupportsFloat], step: int | None = None) -> None:
@@ -790,6 +799,7 @@ class Job:
         started = time.monotonic()
         self._worker.require_model().step.store_resets()
         self._native.leave_rounds()
+        self._native.lead_loops(False)
         # The ranks of a sharded model cannot leave before it is stored.
         self._worker.require_model().step.store_owned_state()
         self.refresh()

@@ -344,6 +344,7 @@ def test_a_late_worker_skips_the_datasets_that_the_job_has_moved_on_from(cluster
         return [len(rows_of(trained(model, optimizer, job.loader(day, SCHEMA)))) for day in days]
 
     assert rows_per_day(job, [first, second, first]) == [100, 100, 100]
+    job.close()
     with cluster.job(job.name, worker=1) as late:
         assert rows_per_day(late, [first, second, first, third]) == [0, 0, 0, 100]
 

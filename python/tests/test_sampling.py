@@ -3,6 +3,7 @@
 import json
 import subprocess
 from types import SimpleNamespace
+from unittest.mock import ANY
 
 import numpy as np
 import pandas as pd
@@ -172,7 +173,8 @@ def test_the_rate_belongs_to_the_model(cluster, run):
         run.job.evaluate(traffic(500, 0), complete)
     with cluster.job("unsampled", shards=2, warm_start=run.directory / "export") as job:
         job.optimizer(Model())
-        assert job.evaluate(traffic(500, 0), SCHEMA) == run.job.evaluate(traffic(500, 0))
+        expected = run.job.evaluate(traffic(500, 0)) | {"version": ANY}
+        assert job.evaluate(traffic(500, 0), SCHEMA) == expected
         with pytest.raises(downpour.UsageError, match="omit `sampled`"):
             job.evaluate(traffic(500, 0), complete, sampled=True)
     cluster.delete_job("unsampled")

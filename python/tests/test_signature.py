@@ -207,10 +207,10 @@ def test_a_declaration_stays_with_the_job(cluster, job, tmp_path):
     # Neither of these says anything about the model.
     job.evaluate(CLICKS, predict=lambda batch: model(batch).logit(1e-6), outputs="logits")
     job.evaluate(CLICKS, outputs="values")
-    job.save(tmp_path / "saved")
+    name = job.save(tmp_path / "saved")
     with cluster.open(job.name, checkpoint=tmp_path / "saved") as saved:
         saved.attach(Heads(free_blend))
-        assert saved.evaluate(CLICKS) == report
+        assert saved.evaluate(CLICKS) == report | {"version": name}
         assert mean_score(saved, tmp_path / "model") == pytest.approx(0.05, abs=0.04)
 
 

@@ -12,7 +12,9 @@ import os
 import shutil
 import sys
 import tempfile
-from contextlib import ExitStack, closing
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -46,6 +48,7 @@ from hypothesis.stateful import (
 from support import stored
 
 import downpour
+from downpour._evaluation import _evaluate, _retrieval
 from downpour._export import _graph
 from downpour._training import _exact, _packing
 from downpour.data import _signature
@@ -326,6 +329,47 @@ class Lifecycle(RuleBasedStateMachine):
             self.counter.push(batch["key"])
         self.count(keys, 4)
         self.record("own", self.job.save())
+
+    @rule(keys=some_keys, is_evicted=st.booleans())
+    def evaluate_beside_training(self, keys, is_evicted):
+        data = {"key": keys * 8, "count": [0.0] * 8 * len(keys)}
+        schema = SCHEMA | {"label": [{"column": "count", "objective": "regression"}]}
+        has_ended = threading.Event()
+        shown = set()
+
+        def work():
+            while not has_ended.is_set():
+                self.train(keys)
+
+        def predict(batch):
+            scores = counter(batch["key"])
+            shown.update(zip(batch["key"].tolist(), scores.tolist(), strict=True))
+            if is_evicted:
+                self.cluster.evict_workers(only_latest=True)
+                held = self.live.progress
+                wait_until(lambda: training.done() or self.live.progress > held)
+                raise MemoryError
+            return scores
+
+        before = self.live
+        with (
+            suppress(MemoryError),
+            ThreadPoolExecutor(1) as pool,
+            self.cluster.connection.job(JOB, worker=1) as other,
+        ):
+            counter = self.kind(other, DIM)
+            training = pool.submit(work)
+            try:
+                wait_until(lambda: training.done() or self.live != before)
+                # This is `job.evaluate`, which would refuse a label that the job's schema lacks.
+                loader = other.loader(data, schema, 2, train=False, check_schema=False)
+                report = _evaluate.evaluate(other._worker, loader, _retrieval.Options(), predict)
+            finally:
+                has_ended.set()
+                training.result()
+            assert report["version"].startswith("step-")
+        # Each step has all keys, so one model has added the same to each.
+        assert len({score - before.rows.get(key, 0) for key, score in shown}) == 1
 
     @rule()
     def average_stale_steps(self):

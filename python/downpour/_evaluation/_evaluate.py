@@ -47,9 +47,8 @@ def validator(
     return lambda sharing: evaluate(worker, plain, options, given.predict, sharing=sharing)
 
 
-def as_peer(worker: Worker, name: bool | str, outputs: Outputs) -> Sharing:
+def _as_peer(worker: Worker, version: str, name: bool | str, outputs: Outputs) -> Sharing:
     """Identifies a shared evaluation, so that only the same call of each worker joins it."""
-    version = worker.state_dicts.current(worker.require_model()).version
     worker.shared_evaluations[version] += 1
     call = repr((version, worker.shared_evaluations[version], name, outputs))
     return {"peer": int(hashlib.sha256(call.encode()).hexdigest()[:15], 16)}
@@ -64,26 +63,41 @@ def evaluate(
     k: int | Sequence[int] | None = None,
     sampled: bool = False,
     sharing: Sharing | None = None,
+    shared: bool | str = False,
 ) -> dict[str, object]:
-    """Returns the report for the data of a loader, with the model in evaluation mode."""
+    """Returns the report for the data of a loader, with the model in evaluation mode.
+
+    Args:
+        sharing: This worker's role in a validation.
+        shared: The argument of `Job.evaluate`.
+    """
     model = worker.require_model()
     options = replace(plain.options, device=model.device, has_metrics=True, sampled=sampled)
     # Rankings need all rows of a user. Rank 0 of a process group validates alone.
     is_divisible = k is None and model.shares_dense
+
+    def score(sharing: Sharing | None) -> dict[str, object]:
+        loader = ScoredLoader(worker, plain.source, plain.schema, replace(options, sharing=sharing))
+        return _report(model, loader, predict, outputs, k, retrieval)
+
+    def score_share(sharing: Sharing | None) -> dict[str, object] | None:
+        if sharing and is_divisible:
+            with suppress(_IsRetrieverError):
+                return score(sharing)
+        return None
+
     with model.running_alone(), ExitStack() as undo:
         for module in model.module.modules():
             undo.callback(setattr, module, "training", module.training)
         model.module.eval()
-        if sharing and is_divisible:
-            loader = ScoredLoader(
-                worker, plain.source, plain.schema, replace(options, sharing=sharing)
-            )
-            with suppress(_IsRetrieverError):
-                return _report(model, loader, predict, outputs, k, retrieval)
         if sharing and "assistant" in sharing:
-            return {}
-        loader = ScoredLoader(worker, plain.source, plain.schema, options)
-        return _report(model, loader, predict, outputs, k, retrieval)
+            # The validator holds the model until it has all parts.
+            return score_share(sharing) or {}
+        with worker.session.holding_model() as version:
+            if shared:
+                sharing = _as_peer(worker, version, shared, outputs)
+            report = score_share(sharing) or score(None)
+    return report | {"version": version}
 
 
 @torch.no_grad()

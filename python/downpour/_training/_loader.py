@@ -386,6 +386,8 @@ class Loader:
             options = replace(options, train_options=for_all)
             # The start of a loop may take a checkpoint.
             model.step.store_owned_state()
+        if self.train:
+            self._session.lead_loops()
         loop = model.step.start_loop(partial(self._open, options), self.train)
         if self.train:
             self.options = replace(self.options, first_epoch=None)
@@ -582,6 +584,9 @@ class Loader:
         self.best = None if end.best is None else _best_score(end.best)
         self.timing = None if end.timing is None else _timing(end.timing)
         self.stopped_early = end.has_stopped_early
+        if end.has_best_model:
+            # The return to that model has replaced the session.
+            self._session.lead_loops()
         if self.is_left_behind:
             _log.warning(
                 "job %r has moved on from this data, so it is skipped; only if the path now has "

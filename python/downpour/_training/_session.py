@@ -2,8 +2,8 @@
 
 import json
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 
 import torch
 from torch import Tensor
@@ -149,6 +149,25 @@ class Session:
         self.saves.is_left_to_leader = False
         _native.Group.leave(self.native)
 
+    def lead_loops(self) -> None:
+        """If this is the chief, makes the other workers let it begin each training loader."""
+        if self.is_worker and self.index == 0:
+            self.native.lead_loops(True)
+
+    @contextmanager
+    def holding_model(self) -> Iterator[str]:
+        """Keeps the other workers from changing the model in a block, and yields its version.
+
+        Raises:
+            UsageError: The model has changed nevertheless.
+        """
+        hold = self.native.hold_model()
+        try:
+            yield hold.version
+            hold.check()
+        finally:
+            hold.release()
+
     def train_with(self, native: _native.Loop) -> Loop:
         """Makes a new loop the job's one training loop."""
         self._loop = Loop(self, native)
@@ -242,6 +261,7 @@ class Session:
         self.close_loop()
         consistency = self.native.consistency()
         self.native.restore(*checkpoint)
+        self.lead_loops()
         if self.native.consistency() != consistency:
             self.native.set_consistency(consistency)
         self.saves.note_restore()

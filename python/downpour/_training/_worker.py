@@ -32,7 +32,7 @@ class Worker:
         #: The inputs to reuse while a loader validates.
         self.validation_data: dict[tuple[str, ...], _native.Paths] | None = None
         #: The number of this worker's shared evaluations of each version of the model.
-        self.shared_evaluations: Counter[int | None] = Counter()
+        self.shared_evaluations: Counter[str] = Counter()
         self._model: AttachedModel | None = None
         self._has_recovered = False
 
