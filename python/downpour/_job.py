@@ -799,7 +799,7 @@ class Job:
         started = time.monotonic()
         self._worker.require_model().step.store_resets()
         self._native.leave_rounds()
-        self._native.lead_loops(False)
+        self._session.lead_loops(False)
         # The ranks of a sharded model cannot leave before it is stored.
         self._worker.require_model().step.store_owned_state()
         self.refresh()

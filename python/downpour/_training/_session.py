@@ -149,10 +149,10 @@ class Session:
         self.saves.is_left_to_leader = False
         _native.Group.leave(self.native)
 
-    def lead_loops(self) -> None:
-        """If this is the chief, makes the other workers let it begin each training loader."""
+    def lead_loops(self, leads: bool = True) -> None:
+        """If this is the chief, sets whether the others let it begin each training loader."""
         if self.is_worker and self.index == 0:
-            self.native.lead_loops(True)
+            self.native.lead_loops(leads)
 
     @contextmanager
     def holding_model(self) -> Iterator[str]:

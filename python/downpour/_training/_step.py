@@ -565,7 +565,11 @@ class Step:
     def store_resets(self) -> None:
         """Gives the job the buffers that the program has set. It may wait for other workers."""
         self._find_assignments()
-        self._assign_between_rounds()
+        if self._mirror.has_assignments:
+            # A worker that waits for the chief's next loop would not come to the round.
+            self._session.lead_loops(False)
+            self._assign_between_rounds()
+            self._session.lead_loops()
 
     def _find_assignments(self) -> None:
         if not self.is_open:
