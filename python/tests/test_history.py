@@ -50,6 +50,7 @@ class Program:
         return seconds
 
 
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("hours", [20, pytest.param(1000, marks=pytest.mark.full)])
 def test_restarts_and_a_warm_start_train_each_hour_once(cluster, tmp_path, caplog, hours):
     caplog.set_level(logging.ERROR, "downpour")
