@@ -221,6 +221,19 @@ def test_batch_too_small_to_divide_counts_once(ranks, name, wrapper, mode):
     assert ranks.run(count_few_samples, name, wrapper, mode) == [(4, [2] * 5, {10})] * 2
 
 
+def count_with_a_compiled_model(cluster, name):
+    run = Counting(cluster, name, "ddp")
+    run.model = torch.compile(run.model, backend="aot_eager")
+    for batch in run.loader(5, epochs=2):
+        run.step(batch["row"])
+    return run.totals(5)
+
+
+@pytest.mark.full
+def test_compiled_model_counts_a_small_batch_once(ranks, name):
+    assert ranks.run(count_with_a_compiled_model, name) == [{10}] * 2
+
+
 def test_idle_rank_gets_zero_gradients_from_any_result():
     @dataclass(frozen=True)
     class Result:
@@ -364,12 +377,16 @@ def test_brought_optimizer_state_is_saved_at_once(ranks, cluster, name, tmp_path
         assert state["total"].tolist() == [[7], [7]]
 
 
-def train_while_servers_restart(_, address, wrapper, mode, directory):
+def train_while_servers_restart(_, address, wrapper, mode, clips, directory):
     with downpour.connect(address) as cluster:
         options = {"checkpoints": directory / "checkpoints", "checkpoint_every": "1h"}
         run = Counting(cluster, JOB, wrapper, consistency=mode, **options)
         for batch in run.loader(2000):
-            run.step(batch["row"])
+            run.optimizer.zero_grad()
+            run.model(batch["row"]).backward()
+            if clips:
+                run.optimizer.clip_grad_norm_(float("inf"))
+            run.optimizer.step()
             (directory / "started").touch()
             has_restarted = torch.tensor(int((directory / "hurry").exists()))
             dist.broadcast(has_restarted, 0)
@@ -379,12 +396,16 @@ def train_while_servers_restart(_, address, wrapper, mode, directory):
 
 
 @pytest.mark.parametrize(
-    ("wrapper", "mode", "order"),
-    [("ddp", "async", "in turn"), pytest.param("fsdp", "sync", "together", marks=pytest.mark.full)],
+    ("wrapper", "mode", "clips", "order"),
+    [
+        ("ddp", "sync", False, "in turn"),
+        pytest.param("fsdp", "sync", True, "together", marks=pytest.mark.full),
+        pytest.param("ddp", "async", False, "together", marks=pytest.mark.full),
+    ],
 )
-def test_planned_restart_of_servers_loses_nothing(ranks, tmp_path, wrapper, mode, order):
+def test_planned_restart_of_servers_loses_nothing(ranks, tmp_path, wrapper, mode, clips, order):
     with Cluster(tmp_path, servers=2) as cluster, ThreadPoolExecutor() as pool:
-        arguments = (cluster.address, wrapper, mode, tmp_path)
+        arguments = (cluster.address, wrapper, mode, clips, tmp_path)
         training = pool.submit(ranks.run, train_while_servers_restart, *arguments)
         wait_until(lambda: (tmp_path / "started").exists() or training.done())
         for servers in [cluster.servers] if order == "together" else zip(cluster.servers):
@@ -401,6 +422,7 @@ def crash_on_another_cluster(_, address, location):
         train_until_crash(cluster, JOB, "ddp", location, 3)
 
 
+@pytest.mark.full
 def test_server_does_not_wait_for_a_group_that_has_ended(ranks, tmp_path):
     with Cluster(tmp_path, server_flags=["--save-timeout-ms=600000"]) as cluster:
         ranks.run(crash_on_another_cluster, cluster.address, tmp_path / "checkpoints")

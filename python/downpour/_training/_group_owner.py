@@ -249,8 +249,12 @@ class GroupOwner(DenseOwner):
                         "optimizer whose state consists of DTensors"
                     )
 
+    @property
+    def _must_hold(self) -> bool:
+        return self.is_leader and not self._is_holding
+
     def _hold(self) -> None:
-        if self.is_leader and not self._is_holding:
+        if self._must_hold:
             self.native.hold()
             self._is_holding = True
 
@@ -332,6 +336,16 @@ class GroupOwner(DenseOwner):
     def pushes_rows(self) -> bool:
         return not self.is_idle
 
+    def before_round(self, point: Point) -> None:
+        """Prepares a round that comes before the step's update, such as that of clipping."""
+        if any(self.ranks.exchange(point, self._must_hold).values()):
+            self._rejoin_rounds(point)
+
+    def _rejoin_rounds(self, point: Point) -> None:
+        """Without a hold, a server may have restarted and forgotten the members of the rounds."""
+        self.native.rejoin_rounds()
+        self.ranks.exchange(point)
+
     def total_norm(self, rows: list[Tensor], averaged: float | None, dense: list[Tensor]) -> Tensor:
         """Returns the same norm of all gradients on every rank.
 
@@ -370,19 +384,22 @@ class GroupOwner(DenseOwner):
         is_compared = self._steps < _FIRST_COMPARED_STEPS or self._steps % _COMPARE_STEPS == 0
         checksums = self._replica_checksums() if is_compared else {}
         digest = zlib.crc32(repr(checksums).encode())
-        must_hold = self.is_leader and not self._is_holding
         with record_function("downpour::wait"):
-            meeting = self.ranks.exchange(Point.STEP, is_finite, digest, must_hold)
+            meeting = self.ranks.exchange(Point.STEP, is_finite, digest, self._must_hold)
+        must_hold = any(meeting.values(2))
         if not all(meeting.values(0)):
+            if must_hold:
+                self._rejoin_rounds(Point.STEP)
             if is_finite:
                 rank = meeting.values(0).index(0)
                 _log.warning("the loss or a gradient of rank %d is not finite", rank)
             return False
         if len(set(meeting.values(1))) > 1:
             self._reject_replicas(checksums)
-        if any(meeting.values(2)):
+        if must_hold:
             self._hold()
             self.ranks.exchange(Point.STEP)
+            self._rejoin_rounds(Point.STEP)
         self._steps += 1
         self._is_in_step = True
         return True

@@ -294,6 +294,8 @@ class Optimizer(torch.optim.Optimizer):
         own = [param.grad for param in unshared if param.grad is not None]
         pushed = model.step.gradients()
         gradients = [*pushed, *own]
+        if model.group is not None:
+            model.group.before_round(Point.CLIP)
         averaged = model.step.averaged_norm()
         if model.group is not None:
             norm = model.group.total_norm(pushed, averaged, own)
@@ -399,6 +401,7 @@ class Optimizer(torch.optim.Optimizer):
             return bool(found)
         has_overflowed = bool(group.maximum(Point.SCALE, bool(found)))
         if has_overflowed:
+            group.before_round(Point.SCALE)
             _torch_private.note_overflow()
         return has_overflowed
 
