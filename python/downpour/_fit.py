@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from typing import Any, TypedDict
 
@@ -224,8 +225,11 @@ class Run:
             for batch in batches:
                 if (loss := self._attempt(loader, compute, batch)) is not None:
                     is_applied = self._precision.step(optimizer, loss)
-                    # The step has copied the loss to the host, together with the gradients.
-                    self._record(batch, self._step.last_loss if is_applied else None)
+                    # `Loader.best` counts epochs from 1 too.
+                    self._epoch = batch.epoch + 1
+                    if is_applied:
+                        # The step copies the loss to the host, together with the gradients.
+                        self._step.after_push(partial(self._record, self._epoch, len(batch)))
         return {
             "train": list(self._epochs.values()),
             "validation": self._validations,
@@ -261,13 +265,11 @@ class Run:
         _log.warning("skipped a batch on which the model fails: %s", records, exc_info=failure)
         return None
 
-    def _record(self, batch: Batch, loss: float | None) -> None:
-        # `Loader.best` counts epochs from 1 too.
-        self._epoch = epoch = batch.epoch + 1
+    def _record(self, epoch: int, samples: int, loss: float | None) -> None:
         if loss is not None and math.isfinite(loss):
             entry = self._epochs.setdefault(epoch, {"epoch": epoch, "samples": 0, "loss": 0.0})
-            entry["samples"] += len(batch)
-            entry["loss"] += (loss - entry["loss"]) * len(batch) / entry["samples"]
+            entry["samples"] += samples
+            entry["loss"] += (loss - entry["loss"]) * samples / entry["samples"]
 
 
 class SchemaLoss:

@@ -60,6 +60,34 @@ def version(tensor: Tensor) -> int:
     return tensor._version
 
 
+def own_tensor(module: nn.Module, name: str) -> Tensor:
+    """Returns a parameter or a buffer. `getattr` takes ten times as long, many times per step."""
+    tensor = module._parameters.get(name)
+    if tensor is None:
+        tensor = module._buffers.get(name)
+    found: Tensor = getattr(module, name) if tensor is None else tensor
+    return found
+
+
+def own_members(module: nn.Module) -> tuple[Mapping[str, object], Mapping[str, object]]:
+    """Returns a module's children and its parameters by name, without a copy or a generator."""
+    return module._modules, module._parameters
+
+
+def joined(tensors: Sequence[Tensor]) -> Tensor:
+    """Returns a new flat tensor with all elements. Public functions flatten each in Python."""
+    with torch.no_grad():
+        flat: Tensor = torch._C._nn.flatten_dense_tensors(tensors)  # type: ignore[attr-defined]
+        # One tensor is only viewed.
+        return flat.clone() if len(tensors) == 1 else flat
+
+
+def copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copies many tensors in one kernel. PyTorch documents this under its private name."""
+    if targets:
+        torch._foreach_copy_(targets, sources)
+
+
 def is_view_of(view: Tensor, base: object) -> bool:
     """Returns whether `view` was made from `base`. Addresses cannot tell that of empty tensors."""
     return view._base is base

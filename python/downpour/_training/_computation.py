@@ -63,7 +63,7 @@ class ComputationLog:
         return computation
 
     def _notice_discard(self) -> None:
-        if self._witness is not None and self._witness.gradient is None:
+        if self._witness is not None and not self._witness.has_gradient:
             self._witness = None
             self._has_discarded = True
             self._has_gradients = False

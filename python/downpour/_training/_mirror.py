@@ -94,6 +94,11 @@ class Mirror:
         self._held_statistics: set[Variable] = set()
         #: Watches the `served_weights` while any of them is on an accelerator.
         self._detector: WriteDetector | None = None
+        #: Whether a step that was pushed late has found that the program changed one of them.
+        self._has_late_write = False
+        #: Whether a step has changed a merged buffer. The next step must then see that change, so
+        #: no step may be pushed late.
+        self.has_changing_buffers = False
 
     @property
     def parameters(self) -> list[Variable]:
@@ -206,17 +211,38 @@ class Mirror:
         variables = (*self.parameters, *self.buffers, *self.merged_buffers)
         return {variable.path: variable.tensor for variable in variables}
 
+    @property
+    def device(self) -> torch.device:
+        """The device to which a step's values should come in one piece."""
+        return self.served_weights[0].tensor.device if self.served_weights else torch.device("cpu")
+
     @torch.no_grad()
-    def write(self, values: Sequence[Floats], upload: Upload, keep_buffers: bool = False) -> None:
+    def write(
+        self, values: Sequence[Floats], keep_buffers: bool = False, joined: Tensor | None = None
+    ) -> None:
+        """Gives the tensors these values. `joined` has all of them, if they are on a device."""
         if self._store is None:
             self.forget_changes()
         unpushed = {} if keep_buffers else self._unpushed_statistics()
-        for variable, array in zip(self.variables, values, strict=True):
+        upload = Upload()
+        targets = []
+        sources = []
+        parts = () if joined is None else joined.split_with_sizes([*map(len, values)])
+        device = None if joined is None or self._assignments else joined.device
+        for index, (variable, array) in enumerate(zip(self.variables, values, strict=True)):
             array = self._assignments.get(variable, array)
+            tensor = variable.tensor
             if variable in self._held_statistics:
                 variable.written = array
-            elif not (keep_buffers and variable.momentum):
+            elif keep_buffers and variable.momentum:
+                continue
+            elif tensor.device == device and variable.takes_as_is(array):
+                targets.append(tensor)
+                sources.append(parts[index] if tensor.ndim == 1 else parts[index].view_as(tensor))
+                variable.written = array
+            else:
                 variable.write(array, upload)
+        _torch_private.copy_all(targets, sources)
         upload.send()
         for buffer, change in unpushed.items():
             tensor = buffer.tensor
@@ -235,7 +261,7 @@ class Mirror:
         self._deferred.clear()
         self._detector = None
         self.forget_changes()
-        self.write(values, Upload())
+        self.write(values)
 
     def forget_changes(self) -> None:
         """Makes the next write undo the changes that the job has yet to get."""
@@ -301,10 +327,12 @@ class Mirror:
         else:
             self.check_unchanged()
 
-    def check_before_push(self, reading: Reading) -> None:
+    def check_before_push(self, reading: Reading | None) -> None:
         """Like `check_unchanged`, but compares the values only if there is a sign of a change."""
         is_written = any(variable.is_written() for variable in self.served_weights)
-        if is_written or any(reading.has_writes.values()):
+        is_found = reading is not None and any(reading.has_writes.values())
+        if is_written or is_found or self._has_late_write:
+            self._has_late_write = False
             self.check_unchanged()
 
     def check_unchanged(self) -> None:
@@ -369,13 +397,44 @@ class Mirror:
                 if values is None or not has_changes(values):
                     continue
                 variable.forget_changes()
+                self.has_changing_buffers = True
             elif variable.momentum:
-                values = variable.observed(reading.values[variable])
+                values = variable.observed(variable.expected(), reading.values[variable])
             else:
                 values = reading.gradients.get(variable)
             if values is not None:
                 updates.append((index, values))
         return updates
+
+    def late_updates(self, reading: Reading) -> Callable[[], list[tuple[int, Floats]]]:
+        """Like `updates` before the reading has arrived. Any thread may call the result afterward.
+
+        The changes of merged buffers wait for the next step, and assignments for `note_late_push`.
+        """
+        before = {buffer: buffer.expected() for buffer in self.buffers}
+        variables = self.variables
+        self._deferred = {}
+        self._forget_statistics()
+
+        def updates() -> list[tuple[int, Floats]]:
+            found = []
+            for index, variable in enumerate(variables):
+                values = reading.gradients.get(variable)
+                if variable in before:
+                    values = variable.observed(before[variable], reading.values[variable])
+                if values is not None and not _is_assignment(reading.assignments.get(variable)):
+                    found.append((index, values))
+            return found
+
+        return updates
+
+    def note_late_push(self, reading: Reading) -> None:
+        """Takes what the reading of `late_updates` has found. The next step may have begun."""
+        self._has_late_write |= any(reading.has_writes.values())
+        self.has_changing_buffers |= any(map(has_changes, reading.changes.values()))
+        for buffer, values in reading.assignments.items():
+            if self._store is not None and _is_assignment(values):
+                self._assign(self._store, buffer, values)
 
     def buffer_updates(self) -> list[tuple[int, Floats]]:
         """Like `updates`, for a step whose gradients are dropped."""
@@ -546,6 +605,10 @@ class Mirror:
                     )
                 self._store.write_dense(buffer.name, floats(buffer.encode()))
                 buffer.shared = buffer.values().clone()
+
+
+def _is_assignment(values: Floats | None) -> bool:
+    return values is not None and bool(np.isfinite(values).all())
 
 
 def _take_changes(buffer: MergedBuffer, values: Floats) -> None:

@@ -309,7 +309,8 @@ class AttachedModel:
             retire_old_memory(module)
         if trains or (self.trains and self.module.training and torch.is_grad_enabled()):
             for attribute, definition in module.definitions.items():
-                self.tables[definition.name].note_lookup(getattr(module, attribute).requires_grad)
+                own = _torch_private.own_tensor(module, attribute)
+                self.tables[definition.name].note_lookup(own.requires_grad)
         found = []
         for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
             tables = [self.tables[request.table] for request in group]

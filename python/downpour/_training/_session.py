@@ -11,8 +11,9 @@ from torch.profiler import record_function
 
 from downpour import _native
 from downpour._base import _signals
-from downpour._base._device import Floats
+from downpour._base._device import Download, Floats
 from downpour._training._computation import Computation
+from downpour._training._late_push import Gradients, LatePush
 from downpour._training._saves import Saves
 from downpour.data._keys import KeyKinds, Keys
 from downpour.data._schema import Schema
@@ -92,6 +93,10 @@ class Session:
         #: The jobs that the connection has changed, with the index of the worker that did.
         self._trained = trained
         self._loop: Loop | None = None
+        #: The last step, until this thread has seen the engine take its gradients.
+        self.late_push: LatePush | None = None
+        #: Why the engine has refused such a step, until the program has been told.
+        self._late_error: BaseException | None = None
         self.name = name
         self.index = index
         self.checkpoints = checkpoints
@@ -173,19 +178,59 @@ class Session:
             self.native.set_passes(json.dumps(dict(passes)))
 
     def push(
-        self,
-        tables: Sequence[tuple[str, Keys, Floats]],
-        dense: Sequence[tuple[int, Floats]],
-        samples: int,
-        loss: float | None,
-        computation: Computation,
+        self, gradients: Gradients, samples: int, computation: Computation
     ) -> list[Floats] | None:
         """Returns the new dense values, unless a loop's next batch brings them."""
         _signals.exit_if_terminated()
         self._note_update()
         self.pushes += 1
+        tables, dense, loss = gradients
         with record_function("downpour::push"):
             return self.native.push(tables, dense, samples, loss, computation)
+
+    def push_later(
+        self,
+        trained: tuple[Sequence[str], Sequence[int]],
+        transfer: Download,
+        gradients: Callable[[], Gradients],
+        samples: int,
+        computation: Computation,
+    ) -> LatePush | None:
+        """Ends a loop's step whose gradients are still on a GPU. Call `finish_push` first.
+
+        Args:
+            trained: The tables, and the indices of the dense weights, that have a gradient.
+
+        Returns:
+            `None` if the step belongs to no loop. Nothing has happened then.
+        """
+        _signals.exit_if_terminated()
+        with record_function("downpour::push"):
+            deferred = self.native.defer_push(*trained, samples, computation)
+            if deferred is None:
+                return None
+            try:
+                self._note_update()
+                self.pushes += 1
+                self.late_push = LatePush(deferred, transfer, gradients)
+            except BaseException:
+                # Everything else would wait for this push.
+                deferred.cancel()
+                raise
+        return self.late_push
+
+    def await_push(self) -> None:
+        """Waits until the engine has the last step. An error is kept for `finish_push`."""
+        if self.late_push is not None and self.is_usable:
+            self._late_error = self.late_push.wait()
+            self.late_push = None
+
+    def finish_push(self) -> None:
+        """Like `await_push`, but fails if the engine has refused the step, as for a NaN."""
+        self.await_push()
+        error, self._late_error = self._late_error, None
+        if error is not None:
+            raise error
 
     def loss_weights(self, weights: Tensor) -> Tensor:
         """Divides the sample weights of a batch by the job's mean weight, which then has them."""
@@ -239,6 +284,9 @@ class Session:
         return checkpoint
 
     def restore(self, checkpoint: Checkpoint) -> None:
+        self.await_push()
+        # That step is undone anyway.
+        self._late_error = None
         self.close_loop()
         consistency = self.native.consistency()
         self.native.restore(*checkpoint)
@@ -248,6 +296,7 @@ class Session:
 
     def finish(self, stamp: Stamp) -> None:
         """Leaves the job, whose state is `stamp`, and saves it if that is due."""
+        self.finish_push()
         if self.native.finish():
             self.saves.note_skipped_batches()
         if self.checkpoints and self.saves.is_due_at_close(self.native.other_workers):

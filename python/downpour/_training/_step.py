@@ -3,6 +3,9 @@
 A step has three calls into the engine: `Step.receive` brings a batch with its rows, `Step.lookup`
 serves the model while it computes, and `Step.push` returns the gradients. Only the engine knows
 which batches those belong to.
+
+On a GPU, a step may end before its gradients have reached the host (`LatePush`), so that the device
+computes it while the program launches the next one. docs/internals/gpu-steps.md has the rules.
 """
 
 import math
@@ -10,6 +13,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
+from functools import partial
 from itertools import chain
 from typing import Protocol
 
@@ -20,17 +24,19 @@ from torch import Tensor, nn
 from torch.profiler import record_function
 
 from downpour import _native
-from downpour._base._device import Download, Floats, Upload
+from downpour._base import _torch_private
+from downpour._base._device import Download, Floats, Upload, download, split
 from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
-from downpour._training._mirror import Mirror
+from downpour._training._late_push import Gradients, TableUpdate
+from downpour._training._mirror import Mirror, Reading
 from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
 from downpour._training._variables import Variable, keeping_assignments
 from downpour._training._writes import Layers
 from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
-from downpour.nn._rows import EmbeddingModule, TableRows
+from downpour.nn._rows import EmbeddingModule, TableRows, row_gradients
 
 #: The interval in steps at which the largest buffers are compared.
 _COMPARE_ALL_STEPS = 100
@@ -80,6 +86,7 @@ class Step:
         self._layers = layers
         self._embeddings = embeddings
         self._tables = tables
+        self._dims = {name: rows.table.dim for name, rows in tables.items()}
         self._items = items
         self._state = State.DETACHED
         self.pushes = 0
@@ -113,6 +120,10 @@ class Step:
         self._step_values: dict[str, Floats] = {}
         #: The tables that may hold codes, each with its last training lookup.
         self._possible_codes: dict[str, Request | None] = dict.fromkeys(tables)
+        #: Whether the loop lets the next step begin before it has this one's gradients.
+        self._may_overlap = False
+        #: The arguments of `read_later`.
+        self._later_reads: dict[Callable[[Floats], None], Tensor] = {}
 
     @property
     def is_attached(self) -> bool:
@@ -133,7 +144,7 @@ class Step:
 
     @property
     def has_gradients(self) -> bool:
-        return any(rows.gradient is not None for rows in self._tables.values())
+        return any(rows.has_gradient for rows in self._tables.values())
 
     @property
     def has_pushed(self) -> bool:
@@ -141,8 +152,19 @@ class Step:
 
     @property
     def last_loss(self) -> float | None:
-        """The loss of the current loop's last push."""
+        """The loss of the current loop's last push that has reached the host."""
         return self._last_loss
+
+    def after_push(self, receive: Callable[[float | None], None]) -> None:
+        """Has `receive` called with the loss of the last step, which may be one step later."""
+        if (late := self._session.late_push) is None:
+            receive(self._last_loss)
+        else:
+            late.callbacks.append(lambda: receive(self._last_loss))
+
+    def finish_push(self) -> None:
+        """Waits until no thread of this job uses the device, and reports a failure of that step."""
+        self._session.finish_push()
 
     def require_job(self) -> _native.Job:
         """Returns the job, or fails if it is closed or has another model."""
@@ -172,6 +194,7 @@ class Step:
 
     def detach(self) -> None:
         if self.is_attached:
+            self._session.await_push()
             self._end(State.DETACHED)
             self._close_tables()
 
@@ -195,7 +218,7 @@ class Step:
         frozen = {variable.name: not variable.tensor.requires_grad for variable in parameters}
         for module in self._embeddings:
             for attribute, table in module.definitions.items():
-                is_frozen = not getattr(module, attribute).requires_grad
+                is_frozen = not _torch_private.own_tensor(module, attribute).requires_grad
                 frozen[table.name] = frozen.get(table.name, True) and is_frozen
         return frozen
 
@@ -204,6 +227,7 @@ class Step:
     def start_loop(self, start: Callable[[_native.Job], _native.Loop], trains: bool) -> Loop:
         """Starts a loop. One that trains replaces the job's earlier one."""
         native = self.require_job()
+        self.finish_push()
         if trains:
             self._session.close_loop()
             self.before_training()
@@ -227,7 +251,11 @@ class Step:
         self.drop_batch_rows()
         # An evaluation may run in the middle of a training step.
         trains = self._session.is_training_with(loop)
-        return loop.receive(self._passes.take() if trains else Computation(), on_wait)
+        self._read_now()
+        event = loop.receive(self._passes.take() if trains else Computation(), on_wait)
+        if trains and not isinstance(event, _native.LoopStep):
+            self.finish_push()
+        return event
 
     def load(
         self,
@@ -240,19 +268,20 @@ class Step:
             self._passes.list_lookups()
         with record_function("downpour::upload"):
             upload = Upload()
-            columns = received.columns
-            size = 1 if columns is None else columns.size
-            dims = {name: own.table.dim for name, own in self._tables.items()}
-            rows = BatchRows(received.rows, size, dims)
-            if self._embeddings and (device := self._embeddings[0].rows_device).type != "cpu":
-                lengths = np.empty(0, np.int64) if columns is None else columns.lengths
-                rows.move(device, lengths.reshape(-1, size), upload)
+            device = self._embeddings[0].rows_device if self._embeddings else torch.device("cpu")
+            rows = BatchRows(received, self._dims, device, upload)
             if move is not None:
                 move(upload)
+            dense = None
             # Gradients that accumulate over several batches refer to the same dense weights.
-            if not trains or self._state is not State.OPEN:
-                self._load_dense(received.dense, upload, is_of_step=trains)
-            upload.send()
+            if received.pulled_dense is not None and not (trains and self._state is State.OPEN):
+                dense = upload.add_source(received.pulled_dense, self._mirror.device)
+            upload.send(overlaps=True)
+            if dense is not None:
+                values = split(dense.host, dense.sizes)
+                self._load_dense(values, is_of_step=trains, joined=dense.tensor)
+            if trains:
+                self._may_overlap = received.depth > 1
             self._batch_rows = rows
             self._is_batch_inexact = trains and self._session.native.steps_differ_from_model()
 
@@ -338,18 +367,39 @@ class Step:
     def count_samples(self, module: nn.Module, samples: int) -> None:
         self._samples[id(module)] += samples
 
+    def read_later(self, tensor: Tensor, receive: Callable[[Floats], None]) -> None:
+        """Has `receive` called with the flat values of a tensor, before the step's push.
+
+        On an accelerator they travel with the gradients, so `receive` may run on another thread,
+        where it must not use the model or wait for the job. Without a push, it runs before the
+        loop's next batch.
+        """
+        if tensor.is_cpu:
+            receive(tensor.detach().float().numpy().ravel())
+        else:
+            self._later_reads[partial(receive)] = tensor.detach().to(torch.float32, copy=True)
+
+    def _take_later_reads(self) -> dict[Callable[[Floats], None], Tensor]:
+        reads, self._later_reads = self._later_reads, {}
+        return reads
+
+    def _read_now(self) -> None:
+        if self._later_reads:
+            _deliver(download(self._take_later_reads()))
+
     # The events of an optimizer.
 
     def gradients(self) -> list[Tensor]:
         """Returns the gradients that a push would send."""
-        return [*self._row_gradients().values(), *self._dense_gradients().values()]
+        rows = (own.gradient for own in row_gradients(self._tables.values()))
+        return [*rows, *self._dense_gradients().values()]
 
-    def _row_gradients(self) -> dict[TableRows, Tensor]:
-        return {
-            rows: gradient
-            for rows in self._tables.values()
-            if (gradient := rows.gradient) is not None and len(rows.keys)
-        }
+    def _read_rows(self, transfer: Download) -> Callable[[], list[TableUpdate]]:
+        """Returns a function that has each table's gradient once `transfer` has been received."""
+        blocks = row_gradients(self._tables.values())
+        arrays = transfer.add({index: own.gradient for index, own in enumerate(blocks)})
+        keys = [own.rows for own in blocks]
+        return lambda: [part for at, own in enumerate(keys) for part in own.by_table(arrays[at])]
 
     def _dense_gradients(self) -> dict[int, Tensor]:
         parameters = set(self._mirror.served_weights)
@@ -365,22 +415,27 @@ class Step:
         if not native.is_in_fixed_round():
             return None
         transfer = Download()
-        gradients = transfer.add(self._row_gradients())
+        tables = self._read_rows(transfer)
         dense = transfer.add(self._dense_gradients())
         transfer.receive()
-        tables = [(rows.table.name, rows.keys, values) for rows, values in gradients.items()]
         with record_function("downpour::wait"):
-            return native.averaged_norm(tables, list(dense.items()))
+            return native.averaged_norm(tables(), list(dense.items()))
 
     def push(self, loss: Tensor | float | None, samples: int | None) -> None:
         """Ends the step, and sends its gradients and the changes of its buffers."""
         native = self.require_job()
         self._close_tables()
-        if self._is_void:
-            self._drop(native)
-        else:
-            self._send(native, loss, samples)
-            self._warn_of_local_clipping(native)
+        try:
+            if self._is_void:
+                self._drop(native)
+            else:
+                self._send(native, loss, samples)
+                self._warn_of_local_clipping(native)
+        except BaseException:
+            # The program may look at the gradients of a step that has failed, or discard them.
+            for rows in self._tables.values():
+                rows.divide()
+            raise
 
     def _drop(self, native: _native.Job) -> None:
         self._is_void = native.drop_step()
@@ -395,12 +450,40 @@ class Step:
     def _send(self, native: _native.Job, loss: Tensor | float | None, samples: int | None) -> None:
         with record_function("downpour::download"):
             transfer = Download()
-            losses = transfer.add({"loss": loss} if isinstance(loss, Tensor) else {})
-            gradients = transfer.add(self._row_gradients())
+            host_loss = _read_loss(transfer, loss)
+            reads = transfer.add(self._take_later_reads())
+            row_updates = self._read_rows(transfer)
             dense = self._mirror.read(transfer)
             if self.owner is not None:
                 self.owner.read(transfer)
-            transfer.receive()
+            is_late = self._may_overlap and self.owner is None and transfer.start()
+            # The device has this step to work on, so waiting for the earlier one leaves it busy.
+            self.finish_push()
+            is_late &= not self._mirror.has_changing_buffers
+            if not is_late:
+                transfer.receive()
+                _deliver(reads)
+        self._check_step(native, None if is_late else dense)
+        item_updates = [] if self._items is None else self._items.updates()
+        if samples is None:
+            samples = min((self._samples or self._abandoned_samples).values(), default=1)
+        if not is_late:
+            self._last_loss = host_loss()
+            self._push_now(row_updates(), item_updates, self._mirror.updates(dense), samples)
+            return
+        late_updates = self._mirror.late_updates(dense)
+
+        def gradients() -> Gradients:
+            _deliver(reads)
+            return Gradients([*row_updates(), *item_updates], late_updates(), host_loss())
+
+        def on_arrival() -> None:
+            self._last_loss = host_loss()
+            self._mirror.note_late_push(dense)
+
+        self._push_later(transfer, gradients, on_arrival, samples)
+
+    def _check_step(self, native: _native.Job, dense: Reading | None) -> None:
         self._layers.check()
         self._mirror.check_before_push(dense)
         self._warn_of_changed_tables()
@@ -408,16 +491,38 @@ class Step:
         self._warn_of_missing_gradients()
         self._report_newly_frozen(native)
         self._mirror.store_exact_buffers(only_cheap=(self.pushes + 1) % _COMPARE_ALL_STEPS != 0)
-        updates = self._mirror.updates(dense)
+
+    def _push_later(
+        self,
+        transfer: Download,
+        gradients: Callable[[], Gradients],
+        on_arrival: Callable[[], None],
+        samples: int,
+    ) -> None:
+        tables = [name for name, rows in self._tables.items() if rows.has_gradient]
+        trained = (tables, list(self._dense_gradients()))
+        computation = self._end_for_push()
+        late = self._session.push_later(trained, transfer, gradients, samples, computation)
+        if late is None:
+            # The loop has ended since it has brought the batch.
+            transfer.receive()
+            weights = self._session.push(gradients(), samples, computation)
+            on_arrival()
+        else:
+            weights = None
+            late.callbacks.append(on_arrival)
+        self._note_push(weights)
+
+    def _push_now(
+        self,
+        tables: Sequence[TableUpdate],
+        items: Sequence[TableUpdate],
+        updates: Sequence[tuple[int, Floats]],
+        samples: int,
+    ) -> None:
         self._assign_between_rounds()
-        tables = [(rows.table.name, rows.keys, values) for rows, values in gradients.items()]
-        if self._items is not None:
-            tables += self._items.updates()
-        if samples is None:
-            samples = min((self._samples or self._abandoned_samples).values(), default=1)
-        self._last_loss = float(losses["loss"][0]) if isinstance(loss, Tensor) else loss
         if self.owner is not None:
-            has_finite_rows = all(np.isfinite(values).all() for values in gradients.values())
+            has_finite_rows = all(np.isfinite(values).all() for _, _, values in tables)
             is_finite = has_finite_rows and math.isfinite(self._last_loss or 0)
             with record_function("downpour::dense_step"):
                 applies = self.owner.agree(is_finite)
@@ -425,15 +530,22 @@ class Step:
             if self.owner.is_collective and is_finite and not applies:
                 # The engine then rejects the step as it does on the rank that is at fault.
                 self._last_loss = math.nan
-            updates += self.owner.changes()
+            updates = [*updates, *self.owner.changes()]
+        computation = self._end_for_push()
+        gradients = Gradients([*tables, *items], updates, self._last_loss)
+        self._note_push(self._session.push(gradients, samples, computation))
+
+    def _end_for_push(self) -> Computation:
         self._passes.note_step()
+        self._may_overlap = False
         # The step is over even if its push fails.
         self._end(State.PUSHED if self._is_behind else State.READY)
-        computation = self._passes.take()
-        weights = self._session.push(tables, updates, samples, self._last_loss, computation)
+        return self._passes.take()
+
+    def _note_push(self, weights: Sequence[Floats] | None) -> None:
         self._state = State.PUSHED
         self.pushes += 1
-        self._load_dense(weights, Upload(), is_of_step=True)
+        self._load_dense(weights, is_of_step=True)
         if self.owner is not None:
             self.owner.after_push()
 
@@ -452,7 +564,7 @@ class Step:
         if (values := native.refresh()) is None:
             # A loop's step stays open, but the program may use the model before the next batch.
             values = native.read_dense([variable.name for variable in self._mirror.variables])
-        self._load_dense(values, Upload())
+        self._load_dense(values)
 
     def abandon(self) -> None:
         """Ends the step without a push."""
@@ -484,6 +596,8 @@ class Step:
         it has stayed frozen.
         """
         frozen = {name for name, is_frozen in self.frozen().items() if is_frozen}
+        if not (frozen or self._frozen_steps):
+            return
         self._frozen_steps = Counter({name: self._frozen_steps[name] + 1 for name in frozen})
         lasting = {name for name in frozen if self._frozen_steps[name] == _LASTING_FREEZE_STEPS}
         if new := (frozen - self._reported_frozen) | lasting:
@@ -516,7 +630,7 @@ class Step:
         """Fails if compression has rounded the whole numbers of a table that gets no gradient."""
         for name, request in list(self._possible_codes.items()):
             rows = self._tables[name]
-            if rows.gradient is not None:
+            if rows.has_gradient:
                 del self._possible_codes[name]
             elif request and rows.expects_gradient and native.steps_differ_from_model():
                 [(_, _, exact, _)] = native.lookup([[request]], False, True)
@@ -533,7 +647,7 @@ class Step:
 
     def _warn_of_missing_gradients(self) -> None:
         trainable = [rows for rows in self._tables.values() if rows.parameter.requires_grad]
-        missing = [rows for rows in trainable if rows.gradient is None]
+        missing = [rows for rows in trainable if not rows.has_gradient]
         if len(missing) < len(trainable):
             missing = [rows for rows in missing if rows.expects_gradient]
         if missing and self.pushes_rows():
@@ -574,6 +688,7 @@ class Step:
 
     def store_buffers(self) -> None:
         """Gives the job the changes that no push will bring it, outside of any round."""
+        self.finish_push()
         self._find_assignments()
         if not self._is_in_progress:
             self._mirror.store_changes()
@@ -588,6 +703,7 @@ class Step:
 
     def prepare_save(self) -> None:
         """Like `store_buffers`, but fails if other workers would see that in any order."""
+        self.finish_push()
         if (buffer := self._buffer_for_next_round()) is not None:
             raise UsageError(
                 f"buffer {buffer.path} has changed since the last step, and only a step can merge "
@@ -618,6 +734,7 @@ class Step:
     def catch_up(self) -> None:
         """Brings the dense weights up to date, unless a step depends on them."""
         if self.is_live and self._state is not State.OPEN:
+            self._session.await_push()
             self._pull_dense(keep_buffers=False)
         self.make_exact()
 
@@ -638,6 +755,7 @@ class Step:
     def refresh(self, keep_buffers: bool = False) -> None:
         """Gives the job the changes that need no round, and loads the job's dense values."""
         self.require_job()
+        self._session.await_push()
         if not self._is_in_progress and self._buffer_for_next_round() is None:
             self._mirror.store_changes()
         self._mirror.store_weights()
@@ -652,7 +770,7 @@ class Step:
         self._warn_of_changed_tables()
         self._find_assignments()
         values = native.refresh()
-        self._load_dense(values, Upload(), keep_buffers)
+        self._load_dense(values, keep_buffers)
         mirror.store_exact_buffers()
         if values is not None:
             mirror.load_exact_buffers(native.read_dense)
@@ -665,9 +783,9 @@ class Step:
     def _load_dense(
         self,
         values: Sequence[Floats] | None,
-        upload: Upload,
         keep_buffers: bool = False,
         is_of_step: bool = False,
+        joined: Tensor | None = None,
     ) -> None:
         if values is None:
             return
@@ -684,7 +802,7 @@ class Step:
         if assigned:
             values = list(map(assigned.get, self._mirror.variables, values))
         with keeping_assignments(unread):
-            self._mirror.write(values, upload, keep_buffers)
+            self._mirror.write(values, keep_buffers, None if assigned else joined)
         self._is_inexact = is_of_step and self._session.native.steps_differ_from_model()
         if self._is_inexact:
             names = (variable.name for variable in self._mirror.variables)
@@ -692,6 +810,19 @@ class Step:
         if self._is_behind:
             self._state = State.OPEN if has_gradients else State.READY
             self._has_forward_begun = has_gradients
+
+
+def _read_loss(transfer: Download, loss: Tensor | float | None) -> Callable[[], float | None]:
+    """Returns a function that has the loss once `transfer` has been received."""
+    if not isinstance(loss, Tensor):
+        return lambda: loss
+    arrays = transfer.add({None: loss})
+    return lambda: float(arrays[None][0])
+
+
+def _deliver(reads: Mapping[Callable[[Floats], None], Floats]) -> None:
+    for receive, values in reads.items():
+        receive(values)
 
 
 def _pull(

@@ -51,8 +51,7 @@ class Variable:
     @property
     def tensor(self) -> Tensor:
         # `Module.to` replaces buffers, so the tensor cannot be kept.
-        tensor: Tensor = getattr(self.module, self.attribute)
-        return tensor
+        return _torch_private.own_tensor(self.module, self.attribute)
 
     @property
     def is_variance(self) -> bool:
@@ -73,7 +72,11 @@ class Variable:
         upload.add(torch.from_numpy(values).view(tensor.shape), tensor.device, tensor.copy_)
         self.written = values
 
-    def _expected(self) -> Floats | None:
+    def takes_as_is(self, values: Floats) -> bool:
+        """Returns whether `write` would only copy these values into the tensor."""
+        return type(self) is Variable and not (self.is_variance and values.min() < 0)
+
+    def expected(self) -> Floats | None:
         """Returns the values that the tensor had after the last write."""
         dtype = self.tensor.dtype
         if self.written is None or dtype == torch.float32:
@@ -81,7 +84,7 @@ class Variable:
         return floats(torch.from_numpy(self.written).to(dtype))
 
     def is_changed(self, current: Floats) -> bool:
-        expected = self._expected()
+        expected = self.expected()
         return expected is not None and not np.array_equal(expected, current)
 
     def is_written(self) -> bool:
@@ -122,14 +125,13 @@ class Variable:
 
     def difference(self, after: Floats) -> Floats | None:
         """Returns the change of a statistic since the last write, if it has a finite one."""
-        before = self._expected()
+        before = self.expected()
         if before is None or np.array_equal(before, after) or not np.isfinite(after).all():
             return None
         return after - before
 
-    def observed(self, after: Floats) -> Floats | None:
+    def observed(self, before: Floats | None, after: Floats) -> Floats | None:
         """Returns the observation with which the servers' average changes as this buffer did."""
-        before = self._expected()
         if before is None or self.momentum is None or np.array_equal(before, after):
             return None
         if not np.isfinite(after).all():
@@ -224,7 +226,7 @@ class OwnedWeight(Variable):
 
     def take_change(self, values: Floats, is_assigned: Floats | None) -> Floats | None:
         """Returns what to push for the tensor's `values`, and assumes that the job gets it."""
-        before = self._expected()
+        before = self.expected()
         if before is None or self.written is None:
             return None
         self._unassigned = self.tensor.detach().clone()

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
+from downpour._base import _torch_private
 from downpour.errors import UsageError
 
 
@@ -34,7 +35,7 @@ class WriteDetector:
 
     def _joined(self, tensors: Sequence[Tensor]) -> dict[torch.device, Tensor]:
         return {
-            device: torch.cat([tensors[index].detach().flatten() for index in indices])
+            device: _torch_private.joined([tensors[index] for index in indices])
             for device, indices in self._indices.items()
         }
 
@@ -75,8 +76,21 @@ class Layers:
             for prefix, module in self._layers.items()
             for path, _ in module.named_parameters(prefix, recurse=False)
         ]
+        #: Each module, with the IDs of the members that the last check has seen.
+        self._seen: list[tuple[nn.Module, list[int]]] = []
+        #: Those members, so that no others get their IDs.
+        self._members: list[object] = []
 
     def check(self) -> None:
+        """Fails if a layer or a weight was replaced. This is fast if nothing has changed."""
+        if self._seen and all([*map(id, _members(module))] == ids for module, ids in self._seen):
+            return
+        self._check_all()
+        modules = {*self._root.modules(), *self._layers.values()}
+        self._members = [member for module in modules for member in _members(module)]
+        self._seen = [(module, [*map(id, _members(module))]) for module in modules]
+
+    def _check_all(self) -> None:
         for path, module in self._root.named_modules():
             if self._layers.get(path, module) is not module and _has_weights(module):
                 raise UsageError(
@@ -91,6 +105,11 @@ class Layers:
                     f"{path} is no longer a parameter, but the job stores it as one; prune or "
                     "parametrize a layer before job.optimizer(), and warm-start a new job"
                 )
+
+
+def _members(module: nn.Module) -> list[object]:
+    children, parameters = _torch_private.own_members(module)
+    return [*children, *children.values(), *parameters, *parameters.values()]
 
 
 def _has_weights(module: nn.Module) -> bool:

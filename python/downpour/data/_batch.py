@@ -4,6 +4,7 @@ import copy
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate
 from typing import NamedTuple, NoReturn
 
 import numpy as np
@@ -119,9 +120,9 @@ class Batch:
             0,
             np.zeros(size, np.uint64),
         )
-        lengths = columns.lengths.reshape(len(names), size)
-        self._starts: list[int] = [0, *lengths.sum(1).cumsum().tolist()]
-        self.longest: list[int] = lengths.max(1).tolist()
+        extents = columns.extents
+        self._starts = list(accumulate((count for count, _ in extents), initial=0))
+        self.longest = [longest for _, longest in extents]
 
     @property
     def loss_weights(self) -> Tensor | None:
@@ -254,6 +255,9 @@ def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:
     """Moves the floats of a batch to `device`. The IDs stay where lookups need them."""
 
     def receive(owner: object, name: str, original: Tensor, tensor: Tensor) -> None:
+        if not tensor.is_cpu:
+            # A program may keep the tensor, which must not keep the step's rows and weights.
+            tensor = tensor.clone()
         setattr(owner, name, tensor)
         # A tensor that is made in inference mode has no version counter.
         if not (tensor.is_cpu or tensor.is_inference()):

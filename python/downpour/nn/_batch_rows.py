@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from downpour._base._device import Upload
-from downpour._native import PADDING, StepRows
+from downpour._native import PADDING, LoopStep
 from downpour.data._keys import Keys
 
 
@@ -38,69 +38,93 @@ class Selection(NamedTuple):
     positions: Tensor
 
 
-class _Offsets(NamedTuple):
-    row: int
-    value: int
-    id: int
+class _Span(NamedTuple):
+    """Where the rows, the floats and the IDs of consecutive tables start and end."""
+
+    first_row: int
+    end_row: int
+    first_value: int
+    end_value: int
+    first_id: int
+    end_id: int
 
 
 class BatchRows:
-    def __init__(self, pulled: StepRows, size: int, dims: Mapping[str, int]) -> None:
+    """The rows of a step. They are on `device` once `upload` has been sent."""
+
+    def __init__(
+        self, step: LoopStep, dims: Mapping[str, int], device: torch.device, upload: Upload
+    ) -> None:
         self._dims = dims
-        self._size = size
+        pulled = step.rows
+        columns = step.columns
+        self._size = 1 if columns is None else columns.size
         self._keys = pulled.keys
         self._ids = pulled.ids
-        self._values = torch.from_numpy(pulled.values)
+        self._values = upload.add_source(pulled.pulled, device)
         self._positions = torch.from_numpy(pulled.positions)
-        #: The lengths of each feature's bags on an accelerator, by their bytes.
-        self._lengths: dict[bytes, Tensor] = {}
-        self._ranges: dict[str, tuple[_Offsets, _Offsets]] = {}
-        start = _Offsets(0, 0, 0)
-        for name, rows, ids in pulled.tables:
-            end = _Offsets(start.row + rows, start.value + rows * dims[name], start.id + ids)
-            self._ranges[name] = (start, end)
-            start = end
-
-    def move(self, device: torch.device, lengths: NDArray[np.int64], upload: Upload) -> None:
-        """Moves the rows to `device`, with the `[features, batch]` lengths of the bags."""
-        upload.add(self._values, device, partial(setattr, self, "_values"))
         upload.add(self._positions, device, partial(setattr, self, "_positions"))
-        for key, row in {row.tobytes(): row for row in lengths}.items():
-            upload.add(torch.from_numpy(row), device, partial(self._lengths.__setitem__, key))
+        #: The `[features, batch]` lengths of bags that have come to an accelerator.
+        self._host_lengths: NDArray[np.int64] | None = None
+        self._lengths: Tensor | None = None
+        #: The index of each of those features, by the bytes of its lengths.
+        self._features: dict[bytes, int] = {}
+        if device.type != "cpu" and columns is not None and columns.extents:
+            lengths = columns.lengths.reshape(-1, self._size)
+            is_one_hot = set(columns.extents) == {(self._size, 1)}
+            self._host_lengths = lengths = lengths[:1] if is_one_hot else lengths
+            upload.add(torch.from_numpy(lengths), device, partial(setattr, self, "_lengths"))
+        # This runs for each table of each step, and a plain tuple is made much faster.
+        self._spans: dict[str, tuple[int, int, int, int, int, int]] = {}
+        row = value = first = 0
+        for (name, rows, ids), floats in zip(pulled.tables, self._values.sizes, strict=True):
+            self._spans[name] = (row, row + rows, value, value + floats, first, first + ids)
+            row += rows
+            value += floats
+            first += ids
 
     def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
         """Returns the `[features, batch]` lengths as a flat tensor, if they have been moved."""
+        if self._lengths is None or self._host_lengths is None:
+            return None
+        if np.array_equal(lengths, self._host_lengths):
+            return self._lengths.flatten()
+        if not self._features:
+            self._features = {row.tobytes(): at for at, row in enumerate(self._host_lengths)}
         try:
-            return torch.cat([self._lengths[row.tobytes()] for row in lengths])
+            return torch.cat([self._lengths[self._features[row.tobytes()]] for row in lengths])
         except KeyError:
             return None
 
     def select(self, requests: Sequence[Request]) -> Selection | None:
         """Returns the rows, or `None` unless each request has exactly the batch's keys."""
-        if len(requests) == 1 and self._lengths and PADDING in requests[0].keys:
+        if len(requests) == 1 and self._lengths is not None and PADDING in requests[0].keys:
             return self._select_padded(requests[0])
-        runs: list[list[_Offsets]] = []
+        # The first and the last table of each run of neighbors.
+        ends: list[list[tuple[int, ...]]] = []
         counts = []
         for table, keys, padding in requests:
-            if table not in self._ranges:
+            if (span := self._spans.get(table)) is None:
                 return None
-            start, end = self._ranges[table]
+            first_row, end_row, _, _, first_id, end_id = span
             has_padding = padding is not None and padding in keys
-            if has_padding or not np.array_equal(keys, self._ids[start.id : end.id]):
+            # This is several times as fast as `np.array_equal`.
+            if has_padding or keys.tobytes() != self._ids[first_id:end_id].tobytes():
                 return None
-            counts.append(end.row - start.row)
-            if runs and runs[-1][1] == start:
-                runs[-1][1] = end
+            counts.append(end_row - first_row)
+            if ends and ends[-1][1][1::2] == span[::2]:
+                ends[-1][1] = span
             else:
-                runs.append([start, end])
+                ends.append([span, span])
+        runs = [_run(_Span(*first), _Span(*last)) for first, last in ends]
         positions = []
         rows = 0
-        for start, end in runs:
-            own = self._positions[start.id : end.id]
-            positions.append(own if rows == start.row else own + (rows - start.row))
-            rows += end.row - start.row
-        keys = np.concatenate([self._keys[start.row : end.row] for start, end in runs])
-        values = [self._values[start.value : end.value] for start, end in runs]
+        for run in runs:
+            own = self._positions[run.first_id : run.end_id]
+            positions.append(own if rows == run.first_row else own + (rows - run.first_row))
+            rows += run.end_row - run.first_row
+        keys = np.concatenate([self._keys[run.first_row : run.end_row] for run in runs])
+        values = [self._values.tensor[run.first_value : run.end_value] for run in runs]
         return Selection(keys, counts, _join(values), _join(positions))
 
     def _select_padded(self, request: Request) -> Selection | None:
@@ -118,6 +142,10 @@ class BatchRows:
         positions.masked_scatter_(mask.flatten(), found.positions)
         zeros = found.values.new_zeros(self._dims[request.table])
         return found._replace(values=torch.cat([found.values, zeros]), positions=positions)
+
+
+def _run(first: _Span, last: _Span) -> _Span:
+    return first._replace(end_row=last.end_row, end_value=last.end_value, end_id=last.end_id)
 
 
 def _join(parts: list[Tensor]) -> Tensor:

@@ -60,7 +60,7 @@ class RowGradient(Tensor):
                 return _unscale(func, args)
             if "foreach" in name:
                 return _apply_to_lists(func, args, kwargs)
-            operands = list(_tensors([*args, *kwargs.values()]))
+            operands = list(tensors_in([*args, *kwargs.values()]))
             if name in _CONCATENATIONS and _conflict(operands):
                 # A program may collect the gradients of many steps, as for a histogram.
                 return func(*args, **kwargs)
@@ -83,7 +83,7 @@ class RowGradient(Tensor):
                 if _lacks_rows(operands):
                     raise _different_rows(min(origins)) from error
                 raise
-            for tensor in _tensors([result]):
+            for tensor in tensors_in([result]):
                 is_new = all(tensor is not operand for operand in operands)
                 if tensor.dim() > 0 and (is_new or (is_in_place and tensor is operands[0])):
                     mark(tensor, origins)
@@ -115,12 +115,12 @@ def unmarked(tensor: Tensor) -> Tensor:
         return tensor.detach()
 
 
-def _tensors(values: Sequence[object]) -> Iterator[Tensor]:
+def tensors_in(values: Sequence[object]) -> Iterator[Tensor]:
     for value in values:
         if isinstance(value, Tensor):
             yield value
         elif isinstance(value, list | tuple):
-            yield from _tensors(value)
+            yield from tensors_in(value)
 
 
 def _note_export(gradient: Tensor) -> None:
@@ -186,12 +186,12 @@ def _apply_to_lists(
 ) -> object:
     """Calls a function such as those of clipping, which treats each position by itself."""
     lists = [value for value in args if isinstance(value, list | tuple)]
-    positions = [list(_tensors(operands)) for operands in zip(*lists, strict=False)]
+    positions = [list(tensors_in(operands)) for operands in zip(*lists, strict=False)]
     for table in filter(None, map(_mixed_with_exports, positions)):
         raise _unknown_rows(table)
     origins = [_common_origins(operands) for operands in positions]
     results = func(*args, **kwargs)
-    for result, own in zip(_tensors([results]), origins, strict=False):
+    for result, own in zip(tensors_in([results]), origins, strict=False):
         if own and result.dim() > 0:
             mark(result, own)
     return results
@@ -199,7 +199,7 @@ def _apply_to_lists(
 
 def _unscale(func: Callable[..., object], args: Sequence[object]) -> object:
     """Unscales the rows by themselves, because FSDP's gradients cannot be in a list with them."""
-    gradients = list(_tensors(args[:1]))
+    gradients = list(tensors_in(args[:1]))
     rows = [gradient for gradient in gradients if isinstance(gradient, RowGradient)]
     if others := [gradient for gradient in gradients if not isinstance(gradient, RowGradient)]:
         func(others, *args[1:])

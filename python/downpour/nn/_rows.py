@@ -3,11 +3,14 @@
 Each lookup makes an autograd leaf of the distinct rows that it needs. After the backward pass, a
 hook moves the leaf's gradient to the table's one parameter, where optimizers, gradient scalers and
 clipping expect it. That parameter has no rows between steps.
+
+Most programs never look at that parameter. So the gradient of a lookup stays one tensor for all of
+its tables, and is divided among their parameters only when the program touches one of them.
 """
 
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
@@ -19,6 +22,7 @@ from torch.types import Device
 
 from downpour import _native
 from downpour._base import _check, _device, _torch_private
+from downpour._base._device import Floats
 from downpour.data._keys import Keys
 from downpour.data._storage import Storage
 from downpour.errors import UsageError
@@ -94,6 +98,7 @@ class InitialRows(NamedTuple):
         return self
 
 
+_NO_KEYS: Keys = np.empty(0, np.int64)
 #: Replaces a parameter's values, which `_WatchedParameter` would take for an initialization.
 _set_data = cast(Any, Tensor.data).__set__
 #: Access a parameter's gradient without the checks of `_OpenParameter`.
@@ -110,13 +115,56 @@ def warn_of_initialization(table: str) -> None:
     warnings.warn(message, RuntimeWarning, stacklevel=5)
 
 
+class RowKeys(NamedTuple):
+    """The keys of tables of one dimension, one table after the other."""
+
+    tables: Sequence["TableRows"]
+    #: The number of keys of each table.
+    counts: list[int]
+    keys: Keys
+
+    def by_table(self, gradient: Floats) -> list[tuple[str, Keys, Floats]]:
+        """Divides the flat `gradient` on the host among the tables that have rows."""
+        dim = self.tables[0].table.dim
+        parts = []
+        start = 0
+        for table, count in zip(self.tables, self.counts, strict=True):
+            end = start + count
+            if count:
+                own = gradient[start * dim : end * dim]
+                parts.append((table.table.name, self.keys[start:end], own))
+            start = end
+        return parts
+
+
+class RowGradients(NamedTuple):
+    """Rows and their gradient, both with shape `[keys, dim]`."""
+
+    rows: RowKeys
+    values: Tensor
+    gradient: Tensor
+
+    def parts(self) -> Iterator[tuple["TableRows", Keys, Tensor, Tensor]]:
+        """Yields each table with its keys, values and gradient."""
+        tables, counts, keys = self.rows
+        values = self.values.split_with_sizes(counts)
+        gradients = self.gradient.split_with_sizes(counts)
+        start = 0
+        for index, (table, count) in enumerate(zip(tables, counts, strict=True)):
+            yield table, keys[start : start + count], values[index], gradients[index]
+            start += count
+
+
 class TableRows:
     """The rows of one table that have a gradient in the current step."""
 
     def __init__(self, table: TableDefinition, parameter: nn.Parameter, is_in_model: bool) -> None:
         self.table = table
         self.parameter = parameter
-        self.keys: Keys = np.empty(0, np.int64)
+        #: The keys of the rows that the parameter holds.
+        self.keys: Keys = _NO_KEYS
+        #: A lookup's gradient that the parameter is yet to get. It stays open until then.
+        self.joint: RowGradients | None = None
         #: True if the table was looked up for training in this step.
         self.expects_gradient = False
         #: True once PyTorch's functions for clipping have read the gradient.
@@ -143,8 +191,13 @@ class TableRows:
         self.expects_gradient |= is_trained
 
     @property
+    def has_gradient(self) -> bool:
+        return self.joint is not None or (self._empty is not None and self.gradient is not None)
+
+    @property
     def gradient(self) -> Tensor | None:
         """The `[len(keys), dim]` gradient, as a plain tensor."""
+        self.divide()
         with _torch_private.ignoring_subclasses():
             gradient = _grad.__get__(self.parameter)
         return None if gradient is None else _gradient.unmarked(gradient)
@@ -159,9 +212,36 @@ class TableRows:
             _open_tables[id(parameter)] = self
 
     def close(self) -> None:
+        """Ends those checks. The caller must `release` or `divide` before the program goes on."""
         is_open = type(self.parameter) is _OpenParameter
         if is_open:
             self.parameter.__class__ = self._closed_class
+
+    @property
+    def can_share_gradient(self) -> bool:
+        """Whether the table has no gradient yet, and would notice the program's look at one."""
+        return self.joint is None and self._empty is None and type(self.parameter) is _OpenParameter
+
+    def divide(self) -> None:
+        """Gives the parameter its rows and their gradient, and likewise the others of a lookup."""
+        if (joint := self.joint) is None:
+            return
+        # The program may be in any mode when it first touches a parameter.
+        with _torch_private.ignoring_subclasses(), torch.inference_mode(False):
+            for table, keys, values, gradient in joint.parts():
+                if table.joint is joint:
+                    table.joint = None
+                    table.hold(keys, values, gradient)
+
+    def gradients(self) -> RowGradients | None:
+        """Returns the gradient, which may be that of other tables too, unless it has no rows."""
+        if self.joint is not None:
+            return self.joint if len(self.joint.rows.keys) else None
+        if not len(self.keys) or (gradient := self.gradient) is None:
+            return None
+        with _torch_private.ignoring_subclasses():
+            values = self.parameter.detach()
+        return RowGradients(RowKeys([self], [len(self.keys)], self.keys), values, gradient)
 
     def accumulate(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
         if (earlier := self.gradient) is not None:
@@ -175,7 +255,7 @@ class TableRows:
                 values = torch.cat([self.parameter.detach().to(values), values])[kept]
                 parts = torch.cat([earlier.to(gradient), gradient])
                 gradient = torch.zeros_like(values).index_add_(0, index, parts)
-        self._hold(keys, values, gradient)
+        self.hold(keys, values, gradient)
         self.open()
 
     def assign(self, gradient: Tensor) -> None:
@@ -183,16 +263,16 @@ class TableRows:
         name = self.table.name
         rows = gradient.origins.get(name) if isinstance(gradient, _gradient.RowGradient) else None
         if rows is not None and rows.values.shape == gradient.shape:
-            self._hold(rows.keys, rows.values, gradient)
+            self.hold(rows.keys, rows.values, gradient)
         elif rows is None and gradient.shape == self.parameter.shape and not gradient.any():
-            self._hold(self.keys, self.parameter.detach(), gradient)
+            self.hold(self.keys, self.parameter.detach(), gradient)
         else:
             raise UsageError(
                 f"the tensor assigned to the grad of table {name!r} was not computed from that "
                 f"grad with the same shape, so its rows are unknown. {_gradient.ADVICE}"
             )
 
-    def _hold(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
+    def hold(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
         parameter = self.parameter
         if self._empty is None:
             self._empty = parameter.detach()
@@ -203,12 +283,24 @@ class TableRows:
 
     def release(self) -> None:
         """Discards the gradient."""
+        self.joint = None
         self.parameter.grad = None
-        self.keys = self.keys[:0]
+        self.keys = _NO_KEYS
         self.expects_gradient = False
         if self._empty is not None:
             _set_data(self.parameter, self._empty)
             self._empty = None
+
+
+def row_gradients(tables: Iterable[TableRows]) -> list[RowGradients]:
+    """Returns the gradients of these tables, each once."""
+    found = {id(own): own for own in map(TableRows.gradients, tables) if own is not None}
+    return list(found.values())
+
+
+def _divide_gradient(parameter: Tensor) -> None:
+    if type(parameter) is _OpenParameter and (table := _open_tables.get(id(parameter))):
+        table.divide()
 
 
 class Found(NamedTuple):
@@ -258,6 +350,8 @@ class _OpenParameter(_WatchedParameter):
                 "because it holds no rows during the forward pass; call backward() without "
                 f"inputs, and read the parameter's grad. {_gradient.ADVICE}"
             )
+        for operand in _gradient.tensors_in([*args, *(kwargs or {}).values()]):
+            _divide_gradient(operand)
         if _gradient.RowGradient in types:
             return NotImplemented
         with _torch_private.ignoring_subclasses():
@@ -265,6 +359,7 @@ class _OpenParameter(_WatchedParameter):
 
     @property
     def grad(self) -> Tensor | None:
+        _divide_gradient(self)
         with _torch_private.ignoring_subclasses():
             gradient: Tensor | None = _grad.__get__(self)
             if gradient is not None and (table := _open_tables.get(id(self))) is not None:
@@ -275,6 +370,7 @@ class _OpenParameter(_WatchedParameter):
 
     @grad.setter
     def grad(self, gradient: Tensor | None) -> None:
+        _divide_gradient(self)
         with _torch_private.ignoring_subclasses():
             if gradient is None or (table := _open_tables.get(id(self))) is None:
                 _grad.__set__(self, gradient)
@@ -372,6 +468,7 @@ class EmbeddingModule(nn.Module):
 
     def _watch_parameters(self, watches: bool) -> None:
         for parameter in self.parameters():
+            _divide_gradient(parameter)
             if type(parameter) in (nn.Parameter, _WatchedParameter, _OpenParameter):
                 parameter.__class__ = _WatchedParameter if watches else nn.Parameter
 
@@ -385,8 +482,7 @@ class EmbeddingModule(nn.Module):
     @property
     def first_parameter(self) -> Tensor:
         # Every lookup needs this, and `parameters()` takes much longer.
-        parameter: Tensor = getattr(self, next(iter(self.definitions)))
-        return parameter
+        return _torch_private.own_tensor(self, next(iter(self.definitions)))
 
     @property
     def rows_device(self) -> torch.device:
@@ -515,20 +611,24 @@ def track(
 
     def move_gradient(leaf: Tensor) -> None:
         assert leaf.grad is not None
-        sizes = [*counts, len(leaf) - len(keys)]
-        parts = zip(
-            tables, leaf.detach().split(sizes), leaf.grad.detach().split(sizes), strict=False
-        )
+        values = leaf.detach()
+        gradient = leaf.grad.detach()
         leaf.grad = None
-        trained = next((table for table in tables if table.parameter.requires_grad), None)
-        if trained is not None:
-            on_gradient(trained)
-        start = 0
-        for table, values, gradient in parts:
-            end = start + values.shape[0]
+        if len(values) > len(keys):
+            # The last row stands for padding.
+            values = values[: len(keys)]
+            gradient = gradient[: len(keys)]
+        gradients = RowGradients(RowKeys(tables, counts, keys), values, gradient)
+        trained = [table for table in tables if table.parameter.requires_grad]
+        if trained:
+            on_gradient(trained[0])
+        if len(trained) == len(tables) and all(table.can_share_gradient for table in tables):
+            for table in tables:
+                table.joint = gradients
+            return
+        for table, own_keys, own_values, own_gradient in gradients.parts():
             if table.parameter.requires_grad:
-                table.accumulate(keys[start:end], values, gradient)
-            start = end
+                table.accumulate(own_keys, own_values, own_gradient)
 
     def hook(leaf: Tensor) -> None:
         with _torch_private.ignoring_subclasses():
