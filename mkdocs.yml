@@ -138,5 +138,6 @@ nav:
       - Architecture: internals/architecture.md
       - Protocol: internals/protocol.md
       - Simulation: internals/simulation.md
+      - A step on a GPU: internals/gpu-steps.md
       - The CUDA stub: internals/cuda-stub.md
       - Optimizations: internals/optimizations.md

@@ -8,15 +8,22 @@ A case is named PART/TASK/MODEL/WORKERS. In the part `defaults`, every library h
 options, except for the epochs. In `workers`, many workers train as many samples as one. They sleep
 in each step, so that all have a step in flight however few cores there are. Calibration is the mean
 prediction divided by the share of positives. Recall leaves out the items that a user has seen.
+
+In `overlap`, one worker trains on the CUDA stub of the tests, where each step misses the one before
+it, as on a busy GPU. The part `serial` is the same with a pipeline depth of 1.
 """
 
 import fnmatch
 import itertools
 import multiprocessing
+import pickle
+import subprocess
+import sys
 import time
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 import common
 import numpy as np
@@ -29,6 +36,8 @@ import downpour
 
 #: Each of N workers sleeps N times this long in a step, in seconds.
 SLEEP = 0.012
+#: The parts that train on the stub.
+PIPELINE_DEPTHS = {"serial": 1, "overlap": 3}
 METRICS = ["auc", "logloss", "calibration", "recall@10", "recall@20"]
 MODELS = {
     "DeepFM": downpour.models.DeepFM,
@@ -71,6 +80,8 @@ def cases():
         for model, count in itertools.product(["DeepFM", "DCNv2", "MLP"], [1, 32]):
             yield Case("workers", task, model, epochs, 256, count)
     yield from (Case("workers", "clicks", "DeepFM-Muon", 4, 256, count) for count in (1, 4))
+    for part, model in itertools.product(PIPELINE_DEPTHS, ["DeepFM", "DCNv2"]):
+        yield Case(part, "clicks", model, 2)
     # Each of 16 workers takes about 50 steps.
     for settings in (
         ("pairs", "TwoTower", 3, 300),
@@ -125,9 +136,19 @@ def train(address, case, schema, directory):
             barrier.abort()
 
 
+def train_on_stub(address, case, schema, directory):
+    """Like `train`, in a process that loads the stub before PyTorch."""
+    options = {"epochs": case.epochs, "batch_size": case.batch_size, "seed": case.seed}
+    options["pipeline_depth"] = PIPELINE_DEPTHS[case.part]
+    run = (address, case.model, downpour.Schema(schema).spec, directory / "train.parquet", options)
+    command = [sys.executable, Path(__file__).with_name("stub_worker.py")]
+    return float(subprocess.check_output(command, input=pickle.dumps(run)))
+
+
 def score_downpour(case, schema, directory):
     with downpour.connect() as cluster:
-        staleness = train(cluster.address, case, schema, directory)
+        run = train_on_stub if case.part in PIPELINE_DEPTHS else train
+        staleness = run(cluster.address, case, schema, directory)
         job = cluster.open("quality")
         job.attach(MODELS[case.model](schema))
         ranking = {"k": [10, 20], "exclude": directory / "train.parquet"}

@@ -52,7 +52,7 @@ class Wide(nn.Module):
         (EmbeddingBag, True),
     ],
 )
-def test_a_step_takes_four_transfers_and_follows_the_cpu(cluster, job, tmp_path, modules, has_bags):
+def test_a_step_takes_two_transfers_and_follows_the_cpu(cluster, job, tmp_path, modules, has_bags):
     random = np.random.default_rng(0)
     columns = {name: random.integers(0, 30, ROWS) for name in TABLES}
     if modules is Embedding:
@@ -73,16 +73,15 @@ def test_a_step_takes_four_transfers_and_follows_the_cpu(cluster, job, tmp_path,
         optimizer = job.optimizer(model, downpour.optim.SGD(0.1), downpour.optim.SGD(0.1))
         is_on_stub = devices.stub is not None and device.type == "cuda"
         steps = devices.stub.record_steps(optimizer) if is_on_stub else []
-        for batch in job.loader(path, schema, BATCH, device=device):
+        for batch in job.loader(path, schema, BATCH, device=device, pipeline_depth=1):
             assert batch.labels.device.type == device.type and batch.sparse.values().is_cpu
             loss = loss_of(model, batch)
             optimizer.zero_grad()
             loss.backward()
             optimizer.step(loss=loss)
         for step in steps[1:]:
-            # The second download tells whether the program has set a buffer.
-            assert (step.uploads, step.downloads, step.pageable) == (2, 2, 0)
-            assert step.waits <= 2, step.wait_sites
+            assert (step.uploads, step.downloads, step.pageable) == (1, 1, 0)
+            assert step.waits <= 1, step.wait_sites
         return job.evaluate(path)["logloss"]
 
     with cluster.job(f"{job.name}-on-the-cpu", shards=4) as reference:

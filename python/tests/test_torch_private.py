@@ -103,6 +103,25 @@ def test_forbidden_memory_raises_in_views_and_is_not_freed():
     assert array.all()
 
 
+def test_members_are_found_without_getattr():
+    norm = nn.BatchNorm1d(2)
+    norm.plain = torch.ones(1)
+    for name in ("weight", "running_mean", "plain"):
+        assert _torch_private.own_tensor(norm, name) is getattr(norm, name)
+    assert _torch_private.own_members(nn.Sequential(norm)) == ({"0": norm}, {})
+    assert list(_torch_private.own_members(norm)[1]) == ["weight", "bias"]
+
+
+def test_tensors_are_joined_and_copied_together():
+    matrix = nn.Parameter(torch.arange(4.0).view(2, 2).T)
+    joined = _torch_private.joined([matrix, torch.tensor(7.0)])
+    assert joined.tolist() == [0, 2, 1, 3, 7] and not joined.requires_grad
+    assert _torch_private.joined([joined]).data_ptr() != joined.data_ptr()
+    target = torch.zeros(5, dtype=torch.bfloat16)
+    _torch_private.copy_all([target], [joined])
+    assert target.tolist() == joined.tolist() and _torch_private.version(target) == 1
+
+
 def test_pytree_names_the_leaves():
     pytree = _torch_private.pytree
     paths = pytree.tree_map_with_path(lambda path, _: "".join(map(str, path)), {"a": [7]})

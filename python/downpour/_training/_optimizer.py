@@ -335,6 +335,7 @@ class Optimizer(torch.optim.Optimizer):
 
         With `Job.loader` and `Job.prefetch`, the push continues in the background, and the next
         batch brings the new dense weights. Otherwise the call waits for the update and loads them.
+        On a GPU, the next batch may start before the push (docs/guides/gpus.md#two-steps-are-open).
 
         Args:
             closure: A function that computes the gradients and returns the loss.
@@ -350,7 +351,7 @@ class Optimizer(torch.optim.Optimizer):
 
         Raises:
             NonFiniteError: The loss or a gradient is not finite. Nothing is pushed, and in "sync"
-                mode the other workers skip their steps.
+                mode the other workers skip their steps. On a GPU, it may be the previous step's.
             ClusterTimeoutError: A worker has not come within the job's `round_timeout`.
             ClusterError: This or an earlier push failed.
             UsageError: A schedule counts samples, and such a model needs `samples` for that.
