@@ -1,4 +1,4 @@
-"""A worker of quality.py on the CUDA stub. It reads its run from stdin, and prints its staleness."""
+"""A worker of quality.py on the CUDA stub. It reads its run from stdin and prints its staleness."""
 
 import pickle
 import sys

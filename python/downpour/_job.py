@@ -429,8 +429,9 @@ class Job:
             device: Where to deliver the numbers, labels and weights, in one transfer with the rows.
                 IDs stay on the CPU, where lookups need them. The names are those of `fit`.
             pipeline_depth: The number of steps in flight. Above 1, communication overlaps with
-                computation, and a step still sees all earlier updates of this worker. Default: as
-                many as hide the round trips, and at most 12 for all workers together.
+                computation, and a step still sees all earlier updates of this worker, except the
+                last one on a GPU. Default: as many as hide the round trips, and at most 12 for all
+                workers together.
             validation: When and how to validate, keep the best model and stop early.
             check_schema: Whether the schema must match the one that the job was trained with. Pass
                 `False` to predict rows that have no label column.
