@@ -1,6 +1,8 @@
 """Moves many tensors between the host and an accelerator, in one transfer per device."""
 
 import math
+import threading
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -306,9 +308,24 @@ class Download:
                 store(part)
 
 
+class _Waits(threading.local):
+    #: Each worker of a process has a thread of its own.
+    seconds = 0.0
+
+
+_WAITS = _Waits()
+
+
 def wait(call: Callable[[], object]) -> None:
     """Makes a call in which the program's thread waits for a device."""
+    started = time.perf_counter()
     call()
+    _WAITS.seconds += time.perf_counter() - started
+
+
+def waited_s() -> float:
+    """Returns the time that this thread has spent in `wait`."""
+    return _WAITS.seconds
 
 
 def _download_beside(values: Tensor, host: Tensor) -> torch.cuda.Event:

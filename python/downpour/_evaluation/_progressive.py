@@ -1,8 +1,9 @@
 """Takes the scores of a stream's batches from the forward passes that train on them."""
 
 import logging
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import TypeVar
 
 import numpy as np
@@ -10,7 +11,7 @@ import torch
 from torch import Tensor
 
 from downpour import _native
-from downpour._base._device import Floats
+from downpour._base._device import Floats, floats, upload
 from downpour._evaluation import _outputs, _probe
 from downpour._training._model import AttachedModel
 from downpour._training._session import Loop
@@ -18,7 +19,7 @@ from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._inputs import chosen_rows
 from downpour.data._schema import Schema
-from downpour.errors import UsageError
+from downpour.errors import ClosedError, UsageError
 from downpour.nn._rows import EmbeddingModule
 
 _log = logging.getLogger("downpour")
@@ -59,6 +60,8 @@ class ProgressiveValidation:
         self._reading: _outputs.Reading | None = None
         self._kind = "values"
         self._passes = 0
+        #: Set once the model's results have turned out to be unusable, perhaps by another thread.
+        self._has_given_up = False
         self._next_check = _outputs.YOUNG_STEPS
         #: The labels without an objective that have had only zeros and ones so far.
         self._seem_binary = set(schema.labels) - schema.objectives.keys()
@@ -115,8 +118,39 @@ class ProgressiveValidation:
 
     def score(self, batch: Batch, logits: Tensor) -> None:
         if (targets := self._waiting.pop(batch.number, None)) and self._has_binary_label:
-            values = logits.detach().to("cpu", torch.float32).numpy().ravel()
-            self._loop.native.score_stream(values, *targets)
+            self._read(logits, partial(self._add_logits, targets))
+
+    def _read(self, scores: Tensor, receive: Callable[[Floats], None]) -> None:
+        """Lets the scores travel with the step's gradients, so `receive` may get another thread."""
+        if self._has_limit:
+            # The job must know of a breach before it trains another batch.
+            receive(floats(scores))
+        else:
+            self._model.step.read_later(scores, receive)
+
+    def _add_logits(self, targets: tuple[Floats, Floats], logits: Floats) -> None:
+        # A signal may have ended the loop, and its last step must be pushed all the same.
+        with suppress(ClosedError):
+            self._loop.native.score_stream(logits, *targets)
+
+    def _add_probabilities(self, name: str, targets: tuple[Floats, Floats], values: Floats) -> None:
+        probabilities = torch.from_numpy(values)
+        try:
+            _outputs.require_probabilities(name, probabilities)
+        except UsageError as error:
+            self._give_up(error)
+        else:
+            self._add_logits(targets, probabilities.logit(1e-7).numpy())
+
+    def _give_up(self, error: UsageError) -> None:
+        # Training needs no scores, unless it has a quality limit, which then stops it.
+        if not self._has_given_up:
+            self._has_given_up = True
+            _log.warning(
+                "the stream gets no scores until the model has a `signature` or the loop calls "
+                "loader.score(batch, logits), because %s",
+                str(error).partition(";")[0],
+            )
 
     def _waiting_batch(self, args: _Args) -> Batch | None:
         """Returns the batch of a forward pass, unless it has been scored."""
@@ -136,12 +170,13 @@ class ProgressiveValidation:
         rivals = items if self._rivals is None else torch.cat([items, self._rivals])
         self._rivals = rivals = rivals[: max(size, _RIVALS_MIN)].detach()
         others = np.arange(size) + self._random.integers(1, max(2, len(rivals)), size)
-        chosen = torch.from_numpy(others % len(rivals)).to(items.device)
-        margins = (vectors["user"].float() * (items - rivals[chosen])).sum(1).cpu().numpy()
+        chosen = upload(torch.from_numpy(others % len(rivals)), items.device)
+        margins = (vectors["user"].float() * (items - rivals[chosen])).sum(1)
         # The label says whether the sample's item is the first of the two.
         labels = self._random.integers(2, size=size).astype(np.float32)
         weights = (chosen_rows(batch) * (weights if len(weights) else 1)).astype(np.float32)
-        self._loop.native.score_stream(margins * (2 * labels - 1), labels, weights)
+        signs = 2 * labels - 1
+        self._read(margins, lambda values: self._add_logits((labels, weights), values * signs))
 
     def _as_served(self, args: _Args, kwargs: _Kwargs, result: _Result) -> _Result:
         """Repeats a pass in evaluation mode if a quality limit depends on it."""
@@ -159,30 +194,26 @@ class ProgressiveValidation:
 
     def _after_forward(self, args: _Args, kwargs: _Kwargs, result: Tensor) -> None:
         batch = self._waiting_batch(args)
-        if batch is None or not self._has_binary_label:
+        if batch is None or not self._has_binary_label or self._has_given_up:
             return
         shape = (len(batch), len(self._schema.labels))
         if result.shape not in (shape, batch.labels.shape):
             return
         first = _outputs.per_label(self._schema, self._as_served(args, kwargs, result))[0]
         try:
-            logits = self._logits(batch, first, self._trials(args, kwargs, result))
+            self._find_kind(batch, first, self._trials(args, kwargs, result))
         except UsageError as error:
-            # Training needs no scores, unless it has a quality limit, which then stops it.
-            _log.warning(
-                "the stream gets no scores until the model has a `signature` or the loop calls "
-                "loader.score(batch, logits), because %s",
-                str(error).partition(";")[0],
-            )
-            self.stop_watching()
+            self._give_up(error)
             return
-        if logits is not None:
-            self.score(batch, logits)
+        values = first.tensor.detach().reshape(shape)[:, 0]
+        if self._kind == "logits":
+            self.score(batch, values)
+        elif self._kind == "probabilities":
+            targets = self._waiting.pop(batch.number)
+            self._read(values, partial(self._add_probabilities, first.name, targets))
 
-    def _logits(
-        self, batch: Batch, result: _outputs.Result, trials: Iterator[Tensor]
-    ) -> Tensor | None:
-        """Returns the logits of the first label, or `None` for a regression."""
+    def _find_kind(self, batch: Batch, result: _outputs.Result, trials: Iterator[Tensor]) -> None:
+        """Decides what the results for the first label are, and checks that now and then."""
         if self._reading is None:
             self._reading = _outputs.Reading(self._model.native, self._model.module, self._schema)
             self._reading.trials = lambda result: trials
@@ -194,13 +225,6 @@ class ProgressiveValidation:
             if message := self._reading.contradiction([result], batch):
                 self._withdraw_network()
                 raise UsageError(message)
-        if self._kind == "values":
-            return None
-        values = result.values()
-        if self._kind == "logits":
-            return values
-        _outputs.require_probabilities(result.name, values)
-        return values.logit(1e-7)
 
     def _trials(self, args: _Args, kwargs: _Kwargs, result: Tensor) -> Iterator[Tensor]:
         """Records another pass on demand, because the user's loop has made the first."""

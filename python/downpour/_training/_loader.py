@@ -14,7 +14,7 @@ import torch
 from tqdm.auto import tqdm
 
 from downpour import _native
-from downpour._base import _check, _environment, _torch_private
+from downpour._base import _check, _device, _environment, _torch_private
 from downpour._base._device import Upload
 from downpour._training import _dispatch
 from downpour._training._dispatch import Leader
@@ -175,6 +175,7 @@ class Timing(TypedDict):
     reading: float
     waiting: float
     computing: float
+    device: float
     bottleneck: str
     remedy: str
     pipeline_depth: float
@@ -198,6 +199,7 @@ def _timing(timing: _native.LoopTiming) -> Timing:
         reading=timing.reading,
         waiting=timing.waiting,
         computing=timing.computing,
+        device=timing.device,
         bottleneck=timing.bottleneck,
         remedy=timing.remedy,
         pipeline_depth=timing.pipeline_depth,
@@ -213,6 +215,23 @@ def _plain(value: object) -> object:
     if hasattr(value, "item"):
         value = value.item()
     return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+class _DeviceWaits:
+    """Measures how long the steps of one iteration wait for the model's accelerator."""
+
+    def __init__(self, model: AttachedModel) -> None:
+        self._model = model
+        self._earlier_pushes = model.step.pushes
+        self._earlier_late_pushes = model.step.late_pushes
+        self.seconds = 0.0
+
+    def added_to(self, timing: _native.LoopTiming | None) -> _native.LoopTiming | None:
+        if timing is None or self._model.device.type == "cpu":
+            return timing
+        pushes = self._model.step.pushes - self._earlier_pushes
+        late_pushes = self._model.step.late_pushes - self._earlier_late_pushes
+        return timing.with_device(self.seconds, is_overlapped=2 * late_pushes > pushes)
 
 
 class StreamScorer(Protocol):
@@ -235,8 +254,9 @@ class Loader:
             `value`, `epoch` and `clock`. Otherwise `None`.
         stopped_early: Whether validation has stopped the job.
         timing: After training, where the time went. `reading`, `waiting` (for servers and other
-            workers) and `computing` are shares from 0 to 1, `bottleneck` names one of them or
-            "network", and `remedy` says what helps. `pipeline_depth`, `received_bytes_per_step` and
+            workers), `computing` and `device` (waiting for a GPU) are shares from 0 to 1.
+            `bottleneck` names one of them or "network", and `remedy` says what helps. On a GPU,
+            "main thread" stands for `computing`. `pipeline_depth`, `received_bytes_per_step` and
             `sent_bytes_per_step` are means. Otherwise `None`.
 
     Examples:
@@ -505,6 +525,7 @@ class Loader:
         if self._new_scorer is not None:
             self._progressive = self._new_scorer(model, self.schema, loop)
         on_wait = None if leader is None else leader.on_wait
+        device_waits = _DeviceWaits(model)
         try:
             if leader is not None:
                 leader.send(_dispatch.Start(self.schema.spec))
@@ -545,8 +566,10 @@ class Loader:
                     longest = size
                 device = self.options.device
                 move = None if device is None else partial(move_floats, batch, device)
+                waited_s = _device.waited_s()
                 step.load(event, trains, move)
                 yield batch
+                device_waits.seconds += _device.waited_s() - waited_s
             end = self._end = event
             bar.update(max((bar.total or 0) - bar.n, 0) * (not end.has_stopped_early))
         except GeneratorExit:
@@ -559,13 +582,14 @@ class Loader:
         if end.is_stalled or (starts_over and not end.is_skipped):
             yield from self._events(leader)
         elif trains:
-            self._finish(end)
+            timing = device_waits.added_to(end.timing)
+            self._finish(end, timing)
             if leader is not None:
                 outcome = (end.has_best_model, end.is_step_void)
                 leader.send(_dispatch.End(self.best, self.stopped_early, *outcome))
             step.end_loop(end)
-            if end.timing is not None:
-                summary = f"job {self._session.name!r}: {end.timing.text}"
+            if timing is not None:
+                summary = f"job {self._session.name!r}: {timing.text}"
                 _log.info("%s", summary)
                 if has_bar:
                     tqdm.write(summary, sys.stderr)
@@ -590,9 +614,9 @@ class Loader:
         self.on_validated(metrics)
         loop.native.validated(json.dumps(_plain(metrics)))
 
-    def _finish(self, end: _native.LoopEnd) -> None:
+    def _finish(self, end: _native.LoopEnd, timing: _native.LoopTiming | None) -> None:
         self.best = None if end.best is None else _best_score(end.best)
-        self.timing = None if end.timing is None else _timing(end.timing)
+        self.timing = None if timing is None else _timing(timing)
         self.stopped_early = end.has_stopped_early
         if self.is_left_behind:
             _log.warning(

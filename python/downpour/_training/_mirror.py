@@ -57,6 +57,8 @@ class Reading:
     is_lowered: dict[MergedBuffer, Floats]
     #: For each accelerator, whether the program has changed one of the servers' weights.
     has_writes: dict[torch.device, Floats] = field(default_factory=dict)
+    #: The results of `ExactBuffer.encode_if_new` for the `Mirror.counts_on_devices`.
+    counts: dict[ExactBuffer, Floats] = field(default_factory=dict)
 
 
 class Mirror:
@@ -354,7 +356,7 @@ class Mirror:
             "load or initialize weights, do that before job.optimizer() on a new job"
         )
 
-    def read(self, transfer: Download) -> Reading:
+    def read(self, transfer: Download, with_counts: bool) -> Reading:
         """Returns a reading that is complete once `transfer` has been received."""
         gradients = {
             variable: gradient
@@ -362,11 +364,26 @@ class Mirror:
             if (gradient := variable.tensor.grad) is not None
         }
         findings = {} if self._detector is None else self._detector.findings()
+        counts = self.counts_on_devices() if with_counts else []
         return replace(
             self._read_buffers(transfer),
             gradients=transfer.add(gradients),
             has_writes=transfer.add(findings),
+            counts=transfer.add({buffer: buffer.encode_if_new() for buffer in counts}),
         )
+
+    def counts_on_devices(self) -> list[ExactBuffer]:
+        """Returns the batch counts that travel with a step, since reading them would wait."""
+        return [
+            buffer
+            for buffer in self.exact_buffers
+            if buffer.is_batch_count and not buffer.tensor.is_cpu
+        ]
+
+    def _store_counts(self, reading: Reading) -> None:
+        for buffer, parts in reading.counts.items():
+            if self._store is not None and np.isfinite(parts).all():
+                self._store.write_dense(buffer.name, parts)
 
     def _read_buffers(self, transfer: Download) -> Reading:
         values = {variable: variable.tensor for variable in self.buffers}
@@ -389,6 +406,7 @@ class Mirror:
                     "reset it between two steps, or give it the rule 'last'"
                 )
         self._store_finite(reading.assignments)
+        self._store_counts(reading)
         self._forget_statistics()
         updates = []
         for index, variable in enumerate(self.variables):
@@ -430,6 +448,7 @@ class Mirror:
 
     def note_late_push(self, reading: Reading) -> None:
         """Takes what the reading of `late_updates` has found. The next step may have begun."""
+        self._store_counts(reading)
         self._has_late_write |= any(reading.has_writes.values())
         self.has_changing_buffers |= any(map(has_changes, reading.changes.values()))
         for buffer, values in reading.assignments.items():
@@ -592,11 +611,13 @@ class Mirror:
                 buffer.mark_as_shared()
         return stored
 
-    def store_exact_buffers(self, only_cheap: bool = False) -> None:
+    def store_exact_buffers(
+        self, only_cheap: bool = False, skipped: Container[Variable] = ()
+    ) -> None:
         """Stores the exact buffers that have changed, or only those that every step compares."""
         if self._store is None:
             return
-        for buffer in self.exact_buffers:
+        for buffer in (buffer for buffer in self.exact_buffers if buffer not in skipped):
             if (buffer.is_stored_every_step or not only_cheap) and buffer.has_new_values():
                 if not buffer.is_batch_count and self._store.shares_rounds():
                     raise UsageError(

@@ -90,6 +90,8 @@ class Step:
         self._items = items
         self._state = State.DETACHED
         self.pushes = 0
+        #: Those that another thread has made, while the device went on with the next step.
+        self.late_pushes = 0
         #: Updates the dense weights, unless the servers do.
         self.owner: DenseOwner | None = None
         #: Returns whether the rows of the current batch get gradients.
@@ -453,7 +455,7 @@ class Step:
             host_loss = _read_loss(transfer, loss)
             reads = transfer.add(self._take_later_reads())
             row_updates = self._read_rows(transfer)
-            dense = self._mirror.read(transfer)
+            dense = self._mirror.read(transfer, with_counts=self._compares_all_buffers)
             if self.owner is not None:
                 self.owner.read(transfer)
             is_late = self._may_overlap and self.owner is None and transfer.start()
@@ -490,7 +492,13 @@ class Step:
         self._require_exact_codes(native)
         self._warn_of_missing_gradients()
         self._report_newly_frozen(native)
-        self._mirror.store_exact_buffers(only_cheap=(self.pushes + 1) % _COMPARE_ALL_STEPS != 0)
+        self._mirror.store_exact_buffers(
+            only_cheap=not self._compares_all_buffers, skipped=self._mirror.counts_on_devices()
+        )
+
+    @property
+    def _compares_all_buffers(self) -> bool:
+        return (self.pushes + 1) % _COMPARE_ALL_STEPS == 0
 
     def _push_later(
         self,
@@ -511,6 +519,7 @@ class Step:
         else:
             weights = None
             late.callbacks.append(on_arrival)
+            self.late_pushes += 1
         self._note_push(weights)
 
     def _push_now(

@@ -413,6 +413,11 @@ class ExactBuffer(Variable):
             )
         return not torch.equal(values, self.shared.to(values.device))
 
+    def encode_if_new(self) -> Tensor:
+        """Returns the parts, or NaN if the values are as they were loaded. It does not wait."""
+        values = self.values()
+        return self.encode().where(values.ne(self.shared.to(values.device)).any(), torch.nan)
+
     def advice(self) -> str:
         """Says how several workers can change the buffer."""
         return f"give it a rule, as in job.optimizer(model, buffers={{{self.path!r}: 'last'}})"
