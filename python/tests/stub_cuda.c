@@ -470,11 +470,13 @@ int cudaPointerGetAttributes(struct cudaPointerAttributes *attributes, char *add
 // Gradients get small numbers. Flags, which travel before or after them, must be zero.
 static void make_up_values(float *values, size_t size) {
     enum { MARGIN = 256 };
+    size_t count = size / sizeof(float);
     hide(true);
-    memset(values, 0, size);
-    for (size_t index = MARGIN; index + MARGIN < size / sizeof(float); index++) {
-        values[index] = 1e-6f * ((int)(index % 31) - 15);
+    for (size_t index = 0; index < count; index++) {
+        bool is_flag = index < MARGIN || index + MARGIN >= count;
+        values[index] = is_flag ? 0 : 1e-6f * ((int)(index % 31) - 15);
     }
+    memset(values + count, 0, size % sizeof(float));
     hide(false);
 }
 
