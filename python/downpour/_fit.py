@@ -218,7 +218,7 @@ class Run:
             # The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
             # A quiet stream consists of such batches.
             share = len(batch) / loader.options.train_options.batch_size
-            self._precision.scaled(loss * share).backward()
+            self._precision.scaled(loss if share == 1 else loss * share).backward()
             return loss
 
         with torch.enable_grad(), self._precision.suspended():

@@ -2,20 +2,23 @@
 
 import copy
 import itertools
+import json
 from contextlib import contextmanager
 from typing import NamedTuple
 
 import devices
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 import torch
 import torch.nn.functional as F
-from support import DEVICE
+from support import DEVICE, psctl
 from torch import nn
 
 import downpour
 from downpour import models
+from downpour._base import _torch_private
 from downpour.optim import SGD, Adagrad
 
 pytestmark = pytest.mark.filterwarnings("error:compile")
@@ -188,10 +191,20 @@ class EveryForm(nn.Module):
         return (self.norm(user + history + item + batch.numbers) * tags).sum(1)
 
 
-@pytest.mark.device
 def test_every_form_of_lookup_is_compiled(cluster):
     with replays(4):
         compare(cluster, EveryForm())
+
+
+@pytest.mark.cuda
+@pytest.mark.parametrize("precision", [None, pytest.param("float16", marks=pytest.mark.full)])
+def test_result_of_a_compiler_is_captured(cluster, monkeypatch, precision):
+    # This backend shares all with Inductor but the kernels, which the stub cannot run.
+    backend = _torch_private.find_backend("aot_eager")
+    monkeypatch.setattr(_torch_private, "find_backend", lambda name: backend)
+    model = Net() if precision else EveryForm()
+    with replays(4):
+        compare(cluster, model, True, DEVICE, 1e-3 if precision else 1e-5, precision=precision)
 
 
 @pytest.mark.device
@@ -258,6 +271,38 @@ def test_dropout_differs_from_step_to_step(cluster):
     with replays(4):
         fit(cluster, Net(noise), DEVICE, keep, compile=COMPILE)
     assert len({tuple(mask.tolist()) for mask in masks}) == len(masks)
+
+
+@pytest.mark.full
+@pytest.mark.device
+def test_stream_gets_the_scores_of_compiled_steps(cluster, tmp_path):
+    # A window needs 1,000 samples.
+    pq.write_table(pa.concat_tables([clicks()] * 5), tmp_path / "0.parquet")
+    model = Net()
+    windows = []
+    with replays(4):
+        for compile in (False, COMPILE):
+            with cluster.job(f"compiled-{next(_names)}", shards=2) as job:
+                stream = downpour.Stream(tmp_path, follow=False)
+                options = {"batch_size": 5 * BATCH, "pipeline_depth": 1, "device": DEVICE}
+                job.fit(copy.deepcopy(model), stream, SCHEMA, compile=compile, **options)
+                described = json.loads(psctl(cluster, "job", "describe", job.name, "-o", "json"))
+            cluster.delete_job(job.name)
+            windows += described["stream"]["windows"]
+    expected, actual = windows
+    assert actual["samples"] == 5 * ROWS
+    assert actual["log_loss"] == pytest.approx(expected["log_loss"], abs=1e-5)
+
+
+@pytest.mark.cuda
+def test_replayed_step_waits_only_for_the_earlier_one(job, stub):
+    model = models.MMoE({**SCHEMA, "key": [{"column": "user"}]}, hidden=[8]).to(DEVICE)
+    steps = stub.record_steps(job.optimizer(model))
+    job.fit(model, clicks(), batch_size=BATCH, drop_last=True, pipeline_depth=2, compile=COMPILE)
+    for step in steps[4:7]:
+        assert (step.replays, step.stalls, step.pageable) == (1, 0, 0)
+        assert step.waits <= 1
+        assert step.launches < steps[1].launches / 2
 
 
 def other_keys(model, batch):

@@ -99,10 +99,12 @@ class Capture:
             pairs = zip(leaves, inputs, strict=True)
             outputs = traced(*(leaf if own.is_leaf else leaf.clone() for leaf, own in pairs))
             with torch.autocast("cuda", enabled=False):
-                #: The gradient of the loss for which `gradients` were computed.
-                self.seed = scaled(torch.ones_like(outputs[loss])).to(outputs[loss].dtype)
+                one = torch.ones_like(outputs[loss])
+                seed = scaled(one).to(one.dtype)
                 wanted = [leaves[index] for index in trained]
-                found = torch.autograd.grad(outputs[loss], wanted, self.seed, allow_unused=True)
+                found = torch.autograd.grad(outputs[loss], wanted, seed, allow_unused=True)
+        #: The loss scale that `gradients` already include.
+        self.scale = None if seed is one else seed
         self.outputs = [output.detach() for output in outputs]
         self.requires_grad = [output.requires_grad for output in outputs]
         self.gradients = [gradient for gradient in found if gradient is not None]
@@ -122,12 +124,16 @@ class Capture:
 
     def replay(self, inputs: Sequence[Tensor]) -> Sequence[Tensor]:
         """Returns copies of the outputs. A backward pass from the loss delivers the gradients."""
-        for target, index in zip(self._copies, self._copied, strict=True):
-            target.copy_(inputs[index].detach())
-        self.graph.replay()
-        torch.autograd.graph.increment_version([inputs[index] for index in self._written])
-        outputs: Sequence[Tensor] = _Replayed.apply(self, *(inputs[at] for at in self._reached))
+        outputs: Sequence[Tensor]
+        outputs = _Replayed.apply(self, inputs, *(inputs[index] for index in self._reached))
         return outputs
+
+    def launch(self, inputs: Sequence[Tensor]) -> None:
+        for target, index in zip(self._copies, self._copied, strict=True):
+            target.copy_(inputs[index])
+        self.graph.replay()
+        if self._written:
+            torch.autograd.graph.increment_version([inputs[index] for index in self._written])
 
 
 class _Context(Protocol):
@@ -142,7 +148,10 @@ class _Replayed(torch.autograd.Function):
     """Connects a replay to autograd, which then runs the hooks of parameters and of lookups."""
 
     @staticmethod
-    def forward(ctx: _Context, capture: Capture, *inputs: Tensor) -> tuple[Tensor, ...]:
+    def forward(
+        ctx: _Context, capture: Capture, inputs: Sequence[Tensor], *trained: Tensor
+    ) -> tuple[Tensor, ...]:
+        capture.launch(inputs)
         ctx.capture = capture
         ctx.set_materialize_grads(False)
         outputs = tuple(output.clone() for output in capture.outputs)
@@ -159,5 +168,6 @@ class _Replayed(torch.autograd.Function):
                 "compile: a CUDA graph has only the gradients of the loss, but the program has "
                 "called backward() for another result of the model; add that to the loss"
             )
-        factor = (of_loss / capture.seed).view(())
-        return None, *_torch_private.multiply_each(capture.gradients, factor)
+        factor = of_loss if capture.scale is None else of_loss / capture.scale
+        factor = factor.view(()) if factor.ndim else factor
+        return None, None, *_torch_private.multiply_each(capture.gradients, factor)

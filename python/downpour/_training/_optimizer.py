@@ -249,7 +249,13 @@ class Optimizer(torch.optim.Optimizer):
         """Discards the gradients. Those of tables are always set to `None`."""
         if self._model.step.has_gradients:
             self._model.step.abandon()
-        super().zero_grad(set_to_none)
+        if not set_to_none:
+            super().zero_grad(set_to_none)
+            return
+        # PyTorch's method takes several times as long.
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None
 
     @torch.compiler.disable
     def clip_grad_norm_(self, max_norm: float, *, others: Iterable[Tensor] = ()) -> Tensor:

@@ -12,9 +12,9 @@ The modules work once the model has been passed to `Job.optimizer` or `Job.attac
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import torch
@@ -404,6 +404,36 @@ def _from_torchrec(config: _TorchRecConfig, is_weighted: bool) -> EmbeddingBagCo
     )
 
 
+class _Use(NamedTuple):
+    """A feature that a table of a collection embeds."""
+
+    output: int
+    feature: str
+    pooling: str
+
+
+class _Group(NamedTuple):
+    """The tables of one dimension, with their uses one table after the other."""
+
+    dim: int
+    #: The features of each table.
+    tables: dict[str, list[str]]
+    outputs: list[int]
+    features: list[str]
+    poolings: list[str]
+
+    @staticmethod
+    def of(dim: int, tables: Mapping[str, Sequence[_Use]]) -> "_Group":
+        uses = [use for own in tables.values() for use in own]
+        return _Group(
+            dim,
+            {table: [use.feature for use in own] for table, own in tables.items()},
+            [use.output for use in uses],
+            [use.feature for use in uses],
+            [use.pooling for use in uses],
+        )
+
+
 class EmbeddingBagCollection(EmbeddingModule):
     """Pools many features from many tables in one round trip, like TorchRec's class of this name.
 
@@ -471,11 +501,11 @@ class EmbeddingBagCollection(EmbeddingModule):
             f"{f}@{config.name}" if features.count(f) > 1 else f for f, config, _ in uses
         ]
         self.output_dim = sum(self.output_dims)
-        #: The output index, feature and pooling of each use, by dimension and table.
-        self._groups: dict[int, dict[str, list[tuple[int, str, str]]]] = {}
+        groups: dict[int, dict[str, list[_Use]]] = {}
         for index, (feature, config, pooling) in enumerate(uses):
-            group = self._groups.setdefault(config.embedding_dim, {})
-            group.setdefault(config.name, []).append((index, feature, pooling))
+            group = groups.setdefault(config.embedding_dim, {})
+            group.setdefault(config.name, []).append(_Use(index, feature, pooling))
+        self._groups = [_Group.of(dim, group) for dim, group in groups.items()]
 
     @classmethod
     def from_schema(
@@ -516,11 +546,8 @@ class EmbeddingBagCollection(EmbeddingModule):
     def requests(self, jagged: Jagged) -> list[list[Request]]:
         """Returns the keys of each table, in groups of one dimension."""
         return [
-            [
-                Request(table, jagged.keys(table, [feature for _, feature, _ in uses]))
-                for table, uses in group.items()
-            ]
-            for group in self._groups.values()
+            [Request(table, jagged.keys(table, names)) for table, names in group.tables.items()]
+            for group in self._groups
         ]
 
     @interceptable
@@ -533,8 +560,7 @@ class EmbeddingBagCollection(EmbeddingModule):
         results = self._lookup(self.requests(jagged), "features")
         self._count_samples(jagged.batch_size)
         parts: dict[int, Tensor] = {}
-        for (dim, group), found in zip(self._groups.items(), results, strict=True):
-            indices, names, poolings = zip(*(use for uses in group.values() for use in uses))  # noqa: B905
+        for (dim, _, indices, names, poolings), found in zip(self._groups, results, strict=True):
             lengths = jagged.lengths(names)
             if jagged.is_one_hot(names):
                 positions = found.positions.view(lengths.shape).t()
@@ -546,7 +572,7 @@ class EmbeddingBagCollection(EmbeddingModule):
                 pooled = pool(found, starts, "sum", weights).view(*lengths.shape, dim)
                 pooled = pooled.transpose(0, 1)
             pooled = pooled.reshape(jagged.batch_size, len(names) * dim)
-            if list(indices) == list(range(len(self.output_names))):
+            if indices == list(range(len(self.output_names))):
                 return KeyedTensor(self.output_names, self.output_dims, pooled)
             parts.update(zip(indices, pooled.split(dim, 1), strict=True))
         values = torch.cat([parts[index] for index in range(len(parts))], 1)

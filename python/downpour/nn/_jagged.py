@@ -1,6 +1,7 @@
 """Validates bags of IDs, and holds the pooled results of several features."""
 
 from collections.abc import Callable, Sequence
+from itertools import groupby
 from typing import Any, Protocol
 
 import numpy as np
@@ -139,15 +140,21 @@ class Jagged:
             )
         self.batch_size = len(lengths) // len(self._index)
         self._lengths = lengths.reshape(len(self._index), self.batch_size)
-        self._starts = [0, *self._lengths.sum(1).cumsum().tolist()]
+        # This is the usual case, which needs no further pass over the lengths.
+        self._has_single_ids = bool(len(lengths) and lengths[0] == 1 and (lengths == 1).all())
+        if self._has_single_ids:
+            self._starts = list(range(0, len(lengths) + 1, self.batch_size))
+        else:
+            self._starts = [0, *self._lengths.sum(1).cumsum().tolist()]
         # Integers are converted once. Strings are hashed later, because the table salts the hash.
         self._ids = self.values
-        if isinstance(self.values, Tensor):
+        self._are_keys = isinstance(self.values, Tensor)
+        if self._are_keys:
             self._ids = to_keys(self.values, "", "features.values")
         if getattr(self._ids, "ndim", 1) != 1:
             raise ValueError("features.values must have 1 dimension")
         # A negative length becomes a huge one, and is caught like those that overflow the sum.
-        longest = lengths.view(np.uint64).max(initial=0)
+        longest = 1 if self._has_single_ids else lengths.view(np.uint64).max(initial=0)
         if longest > len(self._ids) or self._starts[-1] != len(self._ids):
             raise ValueError(
                 "features.lengths must not be negative, and must add up to the number of values, "
@@ -169,8 +176,12 @@ class Jagged:
 
     def keys(self, table: str, names: Sequence[str]) -> Keys:
         """Returns the keys of these features, one feature after the other."""
+        if len(names) == 1 and self._are_keys:
+            at = self._position(names[0])
+            keys: Keys = self._ids[self._starts[at] : self._starts[at + 1]]
+            return keys
         parts: list[Keys] = [self._ids[span] for span in self._spans(names)]
-        if not isinstance(self.values, Tensor):
+        if not self._are_keys:
             parts = [to_keys(part, table, "features.values") for part in parts]
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
@@ -182,7 +193,9 @@ class Jagged:
 
     def is_one_hot(self, names: Sequence[str]) -> bool:
         """Returns whether every bag of these features has one ID, without a weight."""
-        return self.weights is None and bool((self.lengths(names) == 1).all())
+        if self.weights is not None:
+            return False
+        return self._has_single_ids or bool((self.lengths(names) == 1).all())
 
     def coefficients(
         self, names: Sequence[str], poolings: Sequence[str], found: Found, sizes: Tensor
@@ -211,8 +224,9 @@ class Jagged:
             return values.new_zeros(lengths.size).index_add(0, bags, values)
 
         def uses(pooling: str) -> Tensor:
-            shape = [self.batch_size]
-            return torch.cat([torch.full(shape, own == pooling, device=device) for own in poolings])
+            runs = groupby(own == pooling for own in poolings)
+            flags = [([len(list(run)) * self.batch_size], is_used) for is_used, run in runs]
+            return torch.cat([torch.full(*own, device=device) for own in flags])
 
         norms = per_bag(weights.square()).clamp(min=torch.finfo(weights.dtype).tiny).sqrt()
         divisors = torch.where(uses("mean"), per_bag(weights), norms)
