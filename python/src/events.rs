@@ -127,22 +127,6 @@ impl StepRows {
     }
 }
 
-#[pymethods]
-impl StepRows {
-    #[getter]
-    fn values<'py>(&self, py: Python<'py>) -> Bound<'py, PyArray1<f32>> {
-        array(py, self.pulled.get().to_vecs().concat())
-    }
-}
-
-#[pymethods]
-impl LoopStep {
-    #[getter]
-    fn dense<'py>(&self, py: Python<'py>) -> Option<Vec<Bound<'py, PyArray1<f32>>>> {
-        crate::job::dense_arrays(py, self.pulled_dense.as_ref().map(|dense| dense.get().to_vecs()))
-    }
-}
-
 /// A validation that this worker must run, or help with.
 #[pyclass(frozen, get_all, module = "downpour._native")]
 pub(crate) struct ValidationDue {

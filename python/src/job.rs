@@ -39,10 +39,7 @@ pub(crate) fn to_computation(computation: ComputationIn<'_>) -> Computation {
     Computation { has_forward, has_discarded, has_gradients, lookups }
 }
 
-pub(crate) fn dense_arrays(
-    py: Python<'_>,
-    dense: Option<DenseValues>,
-) -> Option<Vec<Array<'_, f32>>> {
+fn dense_arrays(py: Python<'_>, dense: Option<DenseValues>) -> Option<Vec<Array<'_, f32>>> {
     dense.map(|dense| dense.into_iter().map(|values| array(py, values)).collect())
 }
 

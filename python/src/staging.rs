@@ -31,10 +31,6 @@ impl Pulled {
         let sizes = Vec::from_iter(values.parts().iter().map(|part| part.len()));
         Self { sizes, values: Mutex::new(values) }
     }
-
-    pub(crate) fn to_vecs(&self) -> Vec<Vec<f32>> {
-        self.values.lock().parts().into_iter().map(<[f32]>::to_vec).collect()
-    }
 }
 
 #[pymethods]
