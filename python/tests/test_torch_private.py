@@ -122,6 +122,12 @@ def test_tensors_are_joined_and_copied_together():
     assert target.tolist() == joined.tolist() and _torch_private.version(target) == 1
 
 
+def test_blocks_are_labeled_for_a_running_profiler():
+    with torch.profiler.profile() as profile, _torch_private.profiled("block"):
+        pass
+    assert "block" in {event.name for event in profile.events()}
+
+
 def test_pytree_names_the_leaves():
     pytree = _torch_private.pytree
     paths = pytree.tree_map_with_path(lambda path, _: "".join(map(str, path)), {"a": [7]})

@@ -15,7 +15,7 @@ PyTorch in turn reads some private members of our subclasses, which must define 
 import sys
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -25,6 +25,7 @@ from torch import Tensor, nn
 # The type of the ATen operators that a dispatch mode receives has no public name.
 from torch._ops import OpOverload as Operator
 from torch.amp.grad_scaler import GradScaler
+from torch.profiler import record_function
 
 # The types that get the fast path of clipping are listed only here.
 from torch.utils import _foreach_utils
@@ -86,6 +87,11 @@ def copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
     """Copies many tensors in one kernel. PyTorch documents this under its private name."""
     if targets:
         torch._foreach_copy_(targets, sources)
+
+
+def profiled(name: str) -> AbstractContextManager[object]:
+    """Labels a block for PyTorch's profiler. `record_function` is slow even without one."""
+    return record_function(name) if torch._C._autograd._profiler_enabled() else nullcontext()
 
 
 def is_view_of(view: Tensor, base: object) -> bool:

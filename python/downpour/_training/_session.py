@@ -7,11 +7,11 @@ from contextlib import ExitStack
 
 import torch
 from torch import Tensor
-from torch.profiler import record_function
 
 from downpour import _native
 from downpour._base import _signals
 from downpour._base._device import Download, Floats
+from downpour._base._torch_private import profiled
 from downpour._training._computation import Computation
 from downpour._training._late_push import Gradients, LatePush
 from downpour._training._saves import Saves
@@ -49,7 +49,7 @@ class Loop:
         """
         _signals.exit_if_terminated()
         try:
-            with record_function("downpour::wait"):
+            with profiled("downpour::wait"):
                 if on_wait is None:
                     return self.native.receive(computation)
                 return self.native.receive_polling(computation, on_wait)
@@ -185,7 +185,7 @@ class Session:
         self._note_update()
         self.pushes += 1
         tables, dense, loss = gradients
-        with record_function("downpour::push"):
+        with profiled("downpour::push"):
             return self.native.push(tables, dense, samples, loss, computation)
 
     def push_later(
@@ -205,7 +205,7 @@ class Session:
             `None` if the step belongs to no loop. Nothing has happened then.
         """
         _signals.exit_if_terminated()
-        with record_function("downpour::push"):
+        with profiled("downpour::push"):
             deferred = self.native.defer_push(*trained, samples, computation)
             if deferred is None:
                 return None

@@ -21,11 +21,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.profiler import record_function
 
 from downpour import _native
-from downpour._base import _torch_private
 from downpour._base._device import Download, Floats, Upload, download, split
+from downpour._base._torch_private import own_tensor, profiled
 from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
 from downpour._training._late_push import Gradients, TableUpdate
@@ -220,7 +219,7 @@ class Step:
         frozen = {variable.name: not variable.tensor.requires_grad for variable in parameters}
         for module in self._embeddings:
             for attribute, table in module.definitions.items():
-                is_frozen = not _torch_private.own_tensor(module, attribute).requires_grad
+                is_frozen = not own_tensor(module, attribute).requires_grad
                 frozen[table.name] = frozen.get(table.name, True) and is_frozen
         return frozen
 
@@ -268,7 +267,7 @@ class Step:
         """Gives the model the rows and dense weights of a step. `move` adds to the transfer."""
         if received.checks_lookups:
             self._passes.list_lookups()
-        with record_function("downpour::upload"):
+        with profiled("downpour::upload"):
             upload = Upload()
             device = self._embeddings[0].rows_device if self._embeddings else torch.device("cpu")
             rows = BatchRows(received, self._dims, device, upload)
@@ -341,7 +340,7 @@ class Step:
                 self.before_training()
             self.resume_training()
             self.begin_forward(is_root=False)
-        with record_function("downpour::lookup"):
+        with profiled("downpour::lookup"):
             if self._batch_rows is None:
                 exact = evaluates and native.steps_differ_from_model()
             else:
@@ -420,7 +419,7 @@ class Step:
         tables = self._read_rows(transfer)
         dense = transfer.add(self._dense_gradients())
         transfer.receive()
-        with record_function("downpour::wait"):
+        with profiled("downpour::wait"):
             return native.averaged_norm(tables(), list(dense.items()))
 
     def push(self, loss: Tensor | float | None, samples: int | None) -> None:
@@ -450,7 +449,7 @@ class Step:
             self.overwrite(values)
 
     def _send(self, native: _native.Job, loss: Tensor | float | None, samples: int | None) -> None:
-        with record_function("downpour::download"):
+        with profiled("downpour::download"):
             transfer = Download()
             host_loss = _read_loss(transfer, loss)
             reads = transfer.add(self._take_later_reads())
@@ -533,7 +532,7 @@ class Step:
         if self.owner is not None:
             has_finite_rows = all(np.isfinite(values).all() for _, _, values in tables)
             is_finite = has_finite_rows and math.isfinite(self._last_loss or 0)
-            with record_function("downpour::dense_step"):
+            with profiled("downpour::dense_step"):
                 applies = self.owner.agree(is_finite)
                 self.owner.step(applies)
             if self.owner.is_collective and is_finite and not applies:
@@ -691,7 +690,7 @@ class Step:
 
     def _assign_between_rounds(self) -> None:
         if self._mirror.has_assignments:
-            with record_function("downpour::wait"):
+            with profiled("downpour::wait"):
                 self.require_job().wait_for_members()
             self._mirror.store_assignments()
 
