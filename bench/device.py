@@ -281,12 +281,15 @@ def main():
     parser.add_argument("--device", default="stub", help="stub, or a GPU such as cuda:0")
     parser.add_argument("--device-ms", type=float, default=5, help="the stub's time per step")
     parser.add_argument("--cores", help="sizes the thread pools; default: 16 with the stub")
-    parser.add_argument("--depth", type=int, help="the pipeline depth; default: that of job.fit")
+    parser.add_argument("--depth", type=int, help="default: 3 with the stub, else that of job.fit")
     parser.add_argument("--steps", type=int, help="default: 60 on the stub, and 280 on a GPU")
     parser.add_argument("--rounds", type=int, default=3)
     args = parser.parse_args()
     if args.steps is not None and args.steps <= WARM_UP_STEPS_MIN:
         parser.error(f"--steps must exceed the warm-up of {WARM_UP_STEPS_MIN} steps")
+    if args.depth is None and args.device == "stub":
+        # A loop chooses its depth by the clock, which does not show the stub's time.
+        args.depth = 3
     if args.cores or args.device == "stub":
         os.environ["DOWNPOUR_CORES"] = args.cores or "16"
     with common.sandbox() as directory:
