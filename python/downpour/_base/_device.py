@@ -57,7 +57,7 @@ class _CopyStreams(NamedTuple):
 
 @cache
 def _copy_streams(index: int) -> _CopyStreams:
-    return _CopyStreams(torch.cuda.Stream(index), torch.cuda.Stream(index))  # type: ignore[no-untyped-call]
+    return _CopyStreams(torch.cuda.Stream(index), torch.cuda.Stream(index))
 
 
 @contextmanager
@@ -331,7 +331,7 @@ def waited_s() -> float:
 def _download_beside(values: Tensor, host: Tensor) -> torch.cuda.Event:
     stream = _copy_streams(values.device.index).download
     # Otherwise a thread that waits for the event would keep a core busy.
-    event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+    event = torch.cuda.Event(blocking=True)
     with _using(stream) as computing:
         stream.wait_stream(computing)
         host.copy_(values, non_blocking=True)

@@ -63,7 +63,7 @@ def version(tensor: Tensor) -> int:
 
 def own_tensor(module: nn.Module, name: str) -> Tensor:
     """Returns a parameter or a buffer. `getattr` takes ten times as long, many times per step."""
-    tensor = module._parameters.get(name)
+    tensor: Tensor | None = module._parameters.get(name)
     if tensor is None:
         tensor = module._buffers.get(name)
     found: Tensor = getattr(module, name) if tensor is None else tensor
@@ -75,10 +75,10 @@ def own_members(module: nn.Module) -> tuple[Mapping[str, object], Mapping[str, o
     return module._modules, module._parameters
 
 
-def joined(tensors: Sequence[Tensor]) -> Tensor:
+def joined(tensors: list[Tensor]) -> Tensor:
     """Returns a new flat tensor with all elements. Public functions flatten each in Python."""
     with torch.no_grad():
-        flat: Tensor = torch._C._nn.flatten_dense_tensors(tensors)  # type: ignore[attr-defined]
+        flat: Tensor = torch._C._nn.flatten_dense_tensors(tensors)
         # One tensor is only viewed.
         return flat.clone() if len(tensors) == 1 else flat
 
