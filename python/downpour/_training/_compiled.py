@@ -203,6 +203,8 @@ class CompiledLoss:
             )
             return
         self._capture_count += 1
+        # The thread that pushes uses a stream of PyTorch's pool, which the capture may get too.
+        self._model.step.finish_push()
         varying = set(map(id, self._results.tensors()))
         sibling = next((own.capture for own in self._variants if own.capture), None)
         variant.capture = Capture(

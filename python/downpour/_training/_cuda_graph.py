@@ -42,7 +42,7 @@ def _capturing(
     pool = None if sibling is None else sibling.pool()
     current = torch.cuda.current_stream(device)
     side = torch.cuda.Stream(device)
-    # Other threads use the device too, for example to wait for the last step's gradients.
+    # Other threads of the program may use the device meanwhile.
     capture = torch.cuda.graph(graph, pool, side, capture_error_mode="thread_local")
     try:
         # A capture that fails would leave its own stream as the current one.
