@@ -97,11 +97,13 @@ def numbers(job, **options):
     return job.loader(data, NUMBERS, 2, shuffle=False, device=DEVICE, **options)
 
 
-def test_statistic_that_is_set_between_steps_is_kept(job):
+# With two open steps, a statistic may lack the last observation, whose weight is 0.1.
+@pytest.mark.parametrize(("depth", "rtol"), [(1, 1e-5), (2, 0.15)])
+def test_statistic_that_is_set_between_steps_is_kept(job, depth, rtol):
     model = Normalized().to(DEVICE)
     reference = torch.nn.BatchNorm1d(1)
     optimizer = job.optimizer(model)
-    for index, batch in enumerate(numbers(job, pipeline_depth=1)):
+    for index, batch in enumerate(numbers(job, pipeline_depth=depth)):
         optimizer.zero_grad()
         model(batch).backward()
         optimizer.step()
@@ -109,9 +111,9 @@ def test_statistic_that_is_set_between_steps_is_kept(job):
         if index in (3, STEPS - 1):
             model.norm.running_var.data.fill_(100 * index)
             reference.running_var.fill_(100 * index)
-        torch.testing.assert_close(model.norm.running_var.cpu(), reference.running_var)
+        assert model.norm.running_var.item() == pytest.approx(reference.running_var.item(), rtol)
     for name, values in reference.named_buffers():
-        torch.testing.assert_close(model.norm.get_buffer(name).cpu(), values)
+        torch.testing.assert_close(model.norm.get_buffer(name).cpu(), values, rtol=1e-5, atol=1e-5)
 
 
 def test_host_values_follow_a_change_on_the_device(job):

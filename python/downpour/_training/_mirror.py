@@ -1,7 +1,8 @@
 """Keeps a module's dense weights and buffers equal to named arrays. This module knows no job."""
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -22,6 +23,7 @@ from downpour._training._variables import (
     PackedBuffer,
     Variable,
     has_changes,
+    keeping_assignments,
     take_weight_changes,
 )
 from downpour._training._writes import WriteDetector
@@ -86,6 +88,10 @@ class Mirror:
         self.variables: list[Variable] = []
         #: The `Reading.assignments`, while they are still on the device.
         self._deferred: dict[Variable, Tensor] = {}
+        #: Those of a step that was pushed late, until its reading has arrived.
+        self._late_deferred: dict[Variable, Tensor] = {}
+        #: The statistics in which the last write has kept that step's values, if it had any.
+        self._kept_for_late_step: Container[Variable] = ()
         #: Whether the statistics have seen a step that has ended without a push.
         self._has_unpushed_statistics = False
         #: The resets and assigned statistics that wait for the members of a round.
@@ -225,6 +231,7 @@ class Mirror:
         """Gives the tensors these values. `joined` has all of them, if they are on a device."""
         if self._store is None:
             self.forget_changes()
+        self._kept_for_late_step = ()
         unpushed = {} if keep_buffers else self._unpushed_statistics()
         upload = Upload()
         targets = []
@@ -278,6 +285,7 @@ class Mirror:
         self._has_unpushed_statistics = False
         self._has_run_outside_step = False
         self._held_statistics.clear()
+        self._late_deferred = {}
 
     def keep_statistics(self) -> None:
         """Keeps the statistics of a step without a push until the next push, as PyTorch would."""
@@ -431,8 +439,10 @@ class Mirror:
         """
         before = {buffer: buffer.expected() for buffer in self.buffers}
         variables = self.variables
-        self._deferred = {}
         self._forget_statistics()
+        self._late_deferred = self._deferred
+        self._deferred = {}
+        self._kept_for_late_step = ()
 
         def updates() -> list[tuple[int, Floats]]:
             found = []
@@ -451,9 +461,14 @@ class Mirror:
         self._store_counts(reading)
         self._has_late_write |= any(reading.has_writes.values())
         self.has_changing_buffers |= any(map(has_changes, reading.changes.values()))
-        for buffer, values in reading.assignments.items():
-            if self._store is not None and _is_assignment(values):
-                self._assign(self._store, buffer, values)
+        self._late_deferred = {}
+        for buffer, given in reading.assignments.items():
+            if self._store is not None and _is_assignment(given):
+                # The step has pushed no observation, which the assignment would have replaced.
+                after = reading.values[buffer]
+                self._assign(self._store, buffer, after if _is_assignment(after) else given)
+                if buffer in self._kept_for_late_step:
+                    buffer.written = after.copy()
 
     def buffer_updates(self) -> list[tuple[int, Floats]]:
         """Like `updates`, for a step whose gradients are dropped."""
@@ -485,16 +500,22 @@ class Mirror:
         self._store_resets()
         self._has_run_outside_step = not is_step
 
-    def snapshots_on_devices(self) -> dict[Variable, Tensor]:
-        """Returns the snapshots of the statistics that only their device can tell from them."""
+    def statistics_on_devices(self) -> list[Variable]:
+        """Returns the statistics of which only a device can tell whether they have been set."""
         if self._has_run_outside_step or self._has_unpushed_statistics or self._held_statistics:
-            return {}
-        return {
-            buffer: snapshot
+            return []
+        return [
+            buffer
             for buffer in self.buffers
-            if not (buffer.tensor.is_cpu or buffer.is_touched())
-            and (snapshot := buffer.snapshot) is not None
-        }
+            if not (buffer.tensor.is_cpu or buffer.is_touched() or buffer.snapshot is None)
+        ]
+
+    @contextmanager
+    def keeping_assignments(self, statistics: Sequence[Variable]) -> Iterator[None]:
+        """Surrounds a `write` that must not undo assignments to `statistics_on_devices`."""
+        with keeping_assignments(statistics, self._late_deferred):
+            yield
+        self._kept_for_late_step = statistics
 
     def store_assigned_buffers(self, skipped: Container[Variable] = ()) -> dict[Variable, Floats]:
         """Stores the statistics that have changed and the buffers that were reset. Returns both."""

@@ -31,7 +31,7 @@ from downpour._training._late_push import Gradients, TableUpdate
 from downpour._training._mirror import Mirror, Reading
 from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
-from downpour._training._variables import Variable, keeping_assignments
+from downpour._training._variables import Variable
 from downpour._training._writes import Layers
 from downpour.errors import UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
@@ -801,7 +801,7 @@ class Step:
         self._warn_of_changed_tables()
         has_gradients = self.has_gradients
         # The step's download tells whether the program has set those statistics.
-        unread = self._mirror.snapshots_on_devices() if is_of_step and not self.is_open else {}
+        unread = self._mirror.statistics_on_devices() if is_of_step and not self.is_open else []
         assigned = {}
         # No step will push what has changed since a forward pass that left no gradients.
         if not (self.is_open and has_gradients):
@@ -809,7 +809,7 @@ class Step:
         assigned |= self._mirror.store_deferred_assignments()
         if assigned:
             values = list(map(assigned.get, self._mirror.variables, values))
-        with keeping_assignments(unread):
+        with self._mirror.keeping_assignments(unread):
             self._mirror.write(values, keep_buffers, None if assigned else joined)
         self._is_inexact = is_of_step and self._session.native.steps_differ_from_model()
         if self._is_inexact:

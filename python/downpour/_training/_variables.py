@@ -141,30 +141,47 @@ class Variable:
 
 
 @contextmanager
-def keeping_assignments(snapshots: Mapping[Variable, Tensor]) -> Iterator[None]:
-    """Puts the finite elements that differ from a snapshot back after the block's write.
+def keeping_assignments(
+    buffers: Iterable[Variable], late: Mapping[Variable, Tensor]
+) -> Iterator[None]:
+    """Keeps what the program has set in statistics across the block's write, without a wait.
 
-    This waits for no device. The elements then differ from the write's snapshot, so that the next
-    comparison finds them.
+    Args:
+        buffers: They have a `snapshot`. Their finite elements that differ from it stay. Those then
+            differ from the new snapshot too, so that the next comparison finds them.
+        late: What the last step has been given before it began, or else NaN. The job does not have
+            that yet, so such a buffer stays as the step has left it.
     """
     groups: dict[torch.device, list[Variable]] = defaultdict(list)
-    for buffer, snapshot in snapshots.items():
-        groups[snapshot.device].append(buffer)
-    before = []
-    for buffers in groups.values():
-        values = _joined(buffer.tensor for buffer in buffers)
-        is_assigned = values.ne(_joined(snapshots[buffer] for buffer in buffers))
-        before.append((buffers, values, is_assigned & values.isfinite()))
+    for buffer in buffers:
+        groups[buffer.tensor.device].append(buffer)
+    before = [
+        (group, _torch_private.joined([buffer.tensor for buffer in group]), _snapshots(group))
+        for group in groups.values()
+    ]
     yield
-    for buffers, values, is_kept in before:
-        tensors = [buffer.tensor.data for buffer in buffers]
-        parts = values.where(is_kept, _joined(tensors)).split([own.numel() for own in tensors])
-        for tensor, part in zip(tensors, parts, strict=True):
-            tensor.copy_(part.view(tensor.shape))
+    for group, values, old_snapshots in before:
+        after_step = _torch_private.joined(old_snapshots)
+        shared = _torch_private.joined(_snapshots(group))
+        if any(buffer in late for buffer in group):
+            given = [
+                late[buffer] if buffer in late else torch.full_like(buffer.tensor, torch.nan)
+                for buffer in group
+            ]
+            shared = after_step.where(_torch_private.joined(given).isfinite(), shared)
+            _scatter(shared, _snapshots(group))
+        is_assigned = values.ne(after_step) & values.isfinite()
+        _scatter(values.where(is_assigned, shared), [buffer.tensor.data for buffer in group])
 
 
-def _joined(tensors: Iterable[Tensor]) -> Tensor:
-    return torch.cat([tensor.detach().flatten() for tensor in tensors])
+def _snapshots(buffers: Iterable[Variable]) -> list[Tensor]:
+    return [snapshot for buffer in buffers if (snapshot := buffer.snapshot) is not None]
+
+
+def _scatter(joined: Tensor, targets: list[Tensor]) -> None:
+    parts = joined.split([target.numel() for target in targets])
+    shaped = [part.view(target.shape) for part, target in zip(parts, targets, strict=True)]
+    _torch_private.copy_all(targets, shaped)
 
 
 class OwnedWeight(Variable):
