@@ -3,6 +3,8 @@
 import copy
 import itertools
 import json
+import random
+import warnings
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -44,17 +46,21 @@ _names = itertools.count()
 
 def clicks():
     """Some items are missing, and the lists become longer with every batch."""
-    random = np.random.default_rng(0)
-    item = random.integers(1, 40, ROWS)
+
+    def bag(end, size):
+        return generator.integers(1, end, generator.integers(size)).tolist()
+
+    generator = np.random.default_rng(0)
+    item = generator.integers(1, 40, ROWS)
     longest = 2 + np.arange(ROWS) // BATCH
     return pa.table(
         {
-            "user": random.integers(1, 90, ROWS),
+            "user": generator.integers(1, 90, ROWS),
             "item": pa.array(item, mask=(np.arange(ROWS) > 4 * BATCH) & (item < 5)),
-            "tags": [random.integers(1, 30, random.integers(size)).tolist() for size in longest],
-            "seen": [random.integers(1, 40, random.integers(size)).tolist() for size in longest],
-            "price": random.random(ROWS),
-            "weight": 0.5 + random.random(ROWS),
+            "tags": [bag(30, size) for size in longest],
+            "seen": [bag(40, size) for size in longest],
+            "price": generator.random(ROWS),
+            "weight": 0.5 + generator.random(ROWS),
             "click": item % 2,
         }
     )
@@ -343,6 +349,65 @@ def test_model_without_one_graph_runs_eagerly(cluster, extra, cause):
     ):
         compare(cluster, Net(extra), epochs=1 + (extra is later_lookup))
     assert len(seen) == 1
+
+
+def draw(model, batch):
+    return random.random() * batch.numbers[:, 0]
+
+
+def recur(model, batch):
+    model.memory = 0.5 * getattr(model, "memory", 0.0) + batch.numbers.mean()
+    return model.memory
+
+
+def decay(model, batch):
+    model.bound.mul_(0.9)
+    return model.bound
+
+
+def halve_gradient(model):
+    model.mlp[2].register_full_backward_hook(lambda module, inputs, outputs: (inputs[0] / 2,))
+
+
+def hook_all_modules(model):
+    model.handle = nn.modules.module.register_module_forward_hook(
+        lambda module, inputs, result: 2 * result if isinstance(module, nn.Tanh) else None
+    )
+
+
+def swap_activation(model):
+    model.mlp[1] = nn.ReLU()
+
+
+@pytest.mark.full
+@pytest.mark.device
+@pytest.mark.parametrize(
+    ("extra", "change"),
+    [
+        (draw, None),
+        (recur, None),
+        (decay, None),
+        (None, halve_gradient),
+        (None, hook_all_modules),
+        (None, swap_activation),
+    ],
+)
+def test_unusual_program_gets_the_eager_result(cluster, extra, change):
+    def prepare(model, step):
+        if step == 5 and change is not None:
+            change(model)
+        if step == 8:
+            random.seed(0)
+            if change is hook_all_modules:
+                model.handle.remove()
+
+    model = Net(extra)
+    model.register_buffer("bound", torch.ones(1))
+    random.seed(0)
+    # Whether these can be compiled depends on the version of PyTorch.
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "compile")
+        compare(cluster, model, prepare=prepare)
 
 
 def host_labels(model, batch):

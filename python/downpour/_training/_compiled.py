@@ -128,8 +128,8 @@ class CompiledLoss:
             return loss
         if self._plan is None:
             return self._record(batch)
-        loss = self._run_compiled(self._compiled, self._plan, batch)
-        return self._loss_of(batch) if loss is None else loss
+        result = self._run_compiled(self._compiled, self._plan, batch)
+        return self._loss_of(batch) if result is None else result
 
     def _record(self, batch: Batch) -> Tensor:
         plan = Plan(batch)

@@ -94,7 +94,7 @@ class Capture:
             leaves[index].requires_grad_()
         versions = list(map(_torch_private.version, leaves))
         self.graph = torch.cuda.CUDAGraph()
-        with _capturing(self.graph, sibling and sibling.graph, device):
+        with _capturing(self.graph, None if sibling is None else sibling.graph, device):
             # The model may change the result of a lookup in place, but not a leaf.
             pairs = zip(leaves, inputs, strict=True)
             outputs = traced(*(leaf if own.is_leaf else leaf.clone() for leaf, own in pairs))
