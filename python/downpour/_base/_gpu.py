@@ -45,7 +45,7 @@ def resolve(device: torch.device | str | int) -> torch.device:
 
 
 def _require_gpu(device: torch.device) -> None:
-    if not torch.backends.cuda.is_built():  # type: ignore[no-untyped-call]
+    if not torch.backends.cuda.is_built():
         cause = f"PyTorch {torch.__version__} is built without CUDA; install a CUDA build"
     elif not torch.cuda.is_available():
         cause = "PyTorch finds no GPU; check `nvidia-smi` and CUDA_VISIBLE_DEVICES"

@@ -313,12 +313,12 @@ def when_cuda_starts(callback: Callable[[], None]) -> None:
 
     Any public way would start CUDA, also in a program that never uses it or that forks later.
     """
-    torch.cuda._lazy_call(callback)  # type: ignore[no-untyped-call]
+    torch.cuda._lazy_call(callback)
 
 
 def has_used_gpu(index: int) -> bool:
     """Returns whether this process has a context on a GPU. No public call asks for that."""
-    return torch._C._cuda_hasPrimaryContext(index)
+    return bool(torch._C._cuda_hasPrimaryContext(index))  # type: ignore[attr-defined]
 
 
 def disable_autocast(program: torch.export.ExportedProgram) -> None:

@@ -153,8 +153,8 @@ class Portable(TorchFunctionMode):
         args = [self._rewritten(arg) for arg in args]
         kwargs = {name: self._rewritten(value) for name, value in kwargs.items()}
         # A device may also be given by its name or its index.
-        if isinstance(kwargs.get("device"), str | int):
-            kwargs["device"] = self._rewritten(torch.device(kwargs["device"]))  # type: ignore[arg-type]
+        if isinstance(device := kwargs.get("device"), str | int):
+            kwargs["device"] = self._rewritten(torch.device(device))
         if func is Tensor.to and len(args) > 1 and isinstance(args[1], str | int):
             args[1] = self._rewritten(torch.device(args[1]))
         if func in (torch.topk, Tensor.topk):
