@@ -1,10 +1,10 @@
 //! Allocates memory from the OS in chunks of one huge page.
 //!
-//! The kernel takes milliseconds, sometimes tens of them, to find and zero a huge page. A
-//! background thread keeps a few spare chunks ready so that pushes do not wait for that. When
-//! growth outpaces the thread, chunks get small pages that fault in one by one, and the thread
-//! later collapses them into huge pages.
-// tidy: not simulated: the thread only preallocates memory, which has no observable effect.
+//! The kernel takes milliseconds, sometimes tens of them, to find and zero a huge page.
+//! Background threads keep a few spare chunks ready so that pushes do not wait for that. When
+//! growth outpaces the threads, chunks get small pages that fault in one by one, and the threads
+//! later collapse them into huge pages.
+// tidy: not simulated: the threads only preallocate memory, which has no observable effect.
 
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +22,9 @@ pub(crate) const CHUNK_BYTES: usize = 2 << 20;
 const CHUNKS_PER_SPARE: u64 = 16;
 const SPARES_MIN: u64 = 4;
 const SPARES_MAX: u64 = 16;
-/// After a burst of this many spare chunks, the thread pauses between chunks. Otherwise, a server
+/// One thread prepares spare chunks per this many cores, up to `SPARES_MIN` threads.
+const CORES_PER_THREAD: usize = 4;
+/// After a burst of this many spare chunks, a thread pauses between chunks. Otherwise, a server
 /// that grows for a long time waits for memory on every core.
 const SPARE_BURST: u32 = 128;
 const SPARE_PAUSE: Duration = Duration::from_millis(5);
@@ -49,16 +51,19 @@ struct Spares {
 
 struct SpareState {
     ready: Vec<Mapping>,
+    /// The number of chunks that threads are about to add to `ready`.
+    preparing: usize,
     /// Addresses of the chunks that were mapped with small pages. Some may have been unmapped
     /// since.
     small: Vec<usize>,
-    /// True once the refill thread has been spawned.
+    /// True once the refill threads have been spawned.
     started: bool,
 }
 
 impl Spares {
     const fn new() -> Self {
-        let state = SpareState { ready: Vec::new(), small: Vec::new(), started: false };
+        let state =
+            SpareState { ready: Vec::new(), preparing: 0, small: Vec::new(), started: false };
         Spares { state: Mutex::new(state), taken: Condvar::new() }
     }
 
@@ -66,8 +71,11 @@ impl Spares {
         let mut state = self.state.lock();
         if !state.started && !cfg!(miri) {
             state.started = true;
-            // If the thread cannot start, there are no spares and growth just pauses longer.
-            let _ = thread::Builder::new().name("spare chunks".into()).spawn(|| self.refill());
+            let threads = downpour_threads::cores() / CORES_PER_THREAD;
+            for _ in 0..threads.clamp(1, SPARES_MIN as usize) {
+                // If no thread can start, there are no spares and growth just pauses longer.
+                let _ = thread::Builder::new().name("spare chunks".into()).spawn(|| self.refill());
+            }
         }
         let chunk = state.ready.pop().unwrap_or_else(|| {
             let chunk = Mapping::new(CHUNK_BYTES, PageSize::Small);
@@ -85,14 +93,17 @@ impl Spares {
         loop {
             let chunks = mapped_bytes() / CHUNK_BYTES as u64;
             let wanted = (chunks / CHUNKS_PER_SPARE).clamp(SPARES_MIN, SPARES_MAX);
-            if state.ready.len() as u64 >= wanted && state.small.is_empty() {
+            let has_enough = (state.ready.len() + state.preparing) as u64 >= wanted;
+            if has_enough && state.small.is_empty() {
                 let since = Instant::now();
                 self.taken.wait(&mut state);
                 let earned = since.elapsed().as_millis() / SPARE_PAUSE.as_millis();
                 burst = burst.saturating_add(earned as u32).min(SPARE_BURST);
                 continue;
             }
-            let small = if state.ready.len() as u64 >= wanted { state.small.pop() } else { None };
+            let small = if has_enough { state.small.pop() } else { None };
+            let preparing = usize::from(small.is_none());
+            state.preparing += preparing;
             drop(state);
             let spare = match small {
                 Some(chunk) => {
@@ -107,6 +118,7 @@ impl Spares {
                 burst -= 1;
             }
             state = self.state.lock();
+            state.preparing -= preparing;
             state.ready.extend(spare);
         }
     }
