@@ -7,7 +7,7 @@ from collections import OrderedDict
 import numpy as np
 import pytest
 import torch
-from support import DEVICE, SCHEMA, Net, batches, loss_of, train, twin, write_clicks
+from support import DEVICE, SCHEMA, Net, batches, difference, loss_of, train, twin, write_clicks
 from torch import nn
 from torch.nn.utils import prune
 from torch.optim.swa_utils import AveragedModel
@@ -447,3 +447,20 @@ def test_a_layer_that_is_pruned_later_raises(job, tmp_path):
         job.save(tmp_path)
     prune.remove(model.mlp[0], "weight")
     job.save(tmp_path)
+
+
+def test_a_hook_of_the_dense_optimizer_can_clip_the_rows(job):
+    def clipping(model, optimizer):
+        def clip(*_):
+            nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+
+        optimizer.register_step_pre_hook(clip)
+        return optimizer
+
+    model = Net()
+    dense = clipping(model, torch.optim.SGD(model.mlp.parameters(), 0.5))
+    optimizer = job.optimizer(model, SGD(0.5), dense)
+    reference = twin(job, model)
+    train(model, optimizer)
+    train(reference, clipping(reference, torch.optim.SGD(reference.parameters(), 0.5)))
+    assert difference(job, model, reference) < 1e-5

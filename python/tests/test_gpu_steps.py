@@ -100,12 +100,12 @@ def test_a_step_misses_exactly_the_step_before_it(job, tmp_path, depth, momentum
 def test_a_nan_is_reported_a_step_late_and_never_applied(job, step_at_fault):
     counter = Counter(job)
     returned = 0
-    with pytest.raises(NonFiniteError):
+    with pytest.raises(NonFiniteError), holding_downloads(0.2):
         for step, batch in enumerate(counter.loader()):
             counter.train_on(batch, math.nan if step == step_at_fault else 1)
             returned += 1
     assert returned == step_at_fault + 1
-    assert counter.counts() == trained(step_at_fault)
+    assert (counter.steps.item(), counter.counts()) == (step_at_fault, trained(step_at_fault))
 
 
 def test_the_batches_of_a_late_nan_return_to_the_job(cluster, job):
@@ -174,6 +174,21 @@ def test_accumulation_and_epochs_apply_each_record_once(job):
             counter.zero_grad(set_to_none=False)
     counter.optimizer.step()
     assert counter.counts() == [3] * len(KEYS)
+
+
+def test_accumulation_keeps_the_statistics_of_a_batch_norm(job, tmp_path):
+    path = write_clicks(tmp_path / "clicks.parquet", rows=144)
+    model = Net(norm=True)
+    optimizer = job.optimizer(model, SGD(0.0), SGD(0.0))
+    reference = twin(job, model)
+    with holding_downloads(0.2):
+        for index, batch in enumerate(job.loader(path, SCHEMA, 16, pipeline_depth=2), 1):
+            loss_of(model, batch).backward()
+            reference(batch)
+            if index % 3 == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+    assert difference(job, model, reference) < 1e-5
 
 
 def test_a_buffer_that_counts_steps_stays_exact(job):

@@ -33,7 +33,7 @@ from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
 from downpour._training._variables import Variable
 from downpour._training._writes import Layers
-from downpour.errors import UsageError
+from downpour.errors import NonFiniteError, UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection
 from downpour.nn._rows import EmbeddingModule, TableRows, row_gradients
 
@@ -255,7 +255,12 @@ class Step:
         self._read_now()
         event = loop.receive(self._passes.take() if trains else Computation(), on_wait)
         if trains and not isinstance(event, _native.LoopStep):
-            self.finish_push()
+            try:
+                self.finish_push()
+            except NonFiniteError:
+                # The program may go on with the model, which lacks the step before that one.
+                self.leave_loop(loop)
+                raise
         return event
 
     def load(
@@ -275,14 +280,17 @@ class Step:
                 move(upload)
             dense = None
             # Gradients that accumulate over several batches refer to the same dense weights.
-            if received.pulled_dense is not None and not (trains and self._state is State.OPEN):
+            accumulates = trains and self._state is State.OPEN
+            if received.pulled_dense is not None and not accumulates:
                 dense = upload.add_source(received.pulled_dense, self._mirror.device)
             upload.send(overlaps=True)
             if dense is not None:
                 values = split(dense.host, dense.sizes)
                 self._load_dense(values, is_of_step=trains, joined=dense.tensor)
             if trains:
-                self._may_overlap = received.depth > 1
+                # Statistics that change several times per step would overshoot after a missed one.
+                may_overshoot = accumulates and bool(self._mirror.buffers)
+                self._may_overlap = received.depth > 1 and not may_overshoot
             self._batch_rows = rows
             self._is_batch_inexact = trains and self._session.native.steps_differ_from_model()
 
@@ -434,9 +442,12 @@ class Step:
                 self._warn_of_local_clipping(native)
         except BaseException:
             # The program may look at the gradients of a step that has failed, or discard them.
-            for rows in self._tables.values():
-                rows.divide()
+            self._divide_gradients()
             raise
+
+    def _divide_gradients(self) -> None:
+        for rows in self._tables.values():
+            rows.divide()
 
     def _drop(self, native: _native.Job) -> None:
         self._is_void = native.drop_step()
@@ -530,6 +541,8 @@ class Step:
     ) -> None:
         self._assign_between_rounds()
         if self.owner is not None:
+            # The hooks of its optimizers may clip all gradients of the model.
+            self._divide_gradients()
             has_finite_rows = all(np.isfinite(values).all() for _, _, values in tables)
             is_finite = has_finite_rows and math.isfinite(self._last_loss or 0)
             with profiled("downpour::dense_step"):
