@@ -370,7 +370,8 @@ class SchemaLoss:
 def _check_labels(schema: Schema, batch: Batch) -> None:
     for name, labels in batch.host_labels.items():
         objective = schema.objectives.get(name)
-        if objective == "regression":
+        # The usual batch has only zeros and ones, which takes few operations to see.
+        if objective == "regression" or (labels == labels.astype(bool)).all():
             continue
         is_invalid = (labels < 0) | (labels > 1)
         if objective is None:

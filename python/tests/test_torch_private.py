@@ -198,10 +198,10 @@ def test_function_is_compiled_like_a_module():
 def test_compiled_function_runs_a_new_hook():
     module = nn.Tanh()
     compiled = torch.compile(lambda tensor: module(tensor), backend="eager", fullgraph=True)
-    noticing = _torch_private.noticing_new_hooks(compiled)
-    assert noticing(torch.zeros(1)) == 0
+    with _torch_private.noticing_new_hooks():
+        assert compiled(torch.zeros(1)) == 0
     handle = module.register_forward_hook(lambda module, inputs, result: result + 1)
-    assert noticing(torch.zeros(1)) == 1
+    assert compiled(torch.zeros(1)) == 1
     assert [list(hooks) for hooks in _torch_private.forward_hooks(module)] == [[], [handle.id]]
 
 

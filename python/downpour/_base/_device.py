@@ -51,26 +51,28 @@ def _host_buffer(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
 class _CopyStreams(NamedTuple):
     """The streams on which a GPU copies while it computes."""
 
-    upload: torch.cuda.Stream
-    download: torch.cuda.Stream
+    upload: torch.Stream
+    download: torch.Stream
 
 
 @cache
 def _copy_streams(index: int) -> _CopyStreams:
-    return _CopyStreams(torch.cuda.Stream(index), torch.cuda.Stream(index))
+    device = torch.device("cuda", index)
+    return _CopyStreams(torch.Stream(device), torch.Stream(device))
 
 
 @contextmanager
-def _using(stream: torch.cuda.Stream) -> Iterator[torch.cuda.Stream]:
+def _using(stream: torch.Stream) -> Iterator[torch.Stream]:
     """Yields the stream that `stream` replaces during the block."""
     # `torch.cuda.stream` would create a context on the current device, which may be another GPU.
     with torch.cuda.device(stream.device_index):
-        replaced = torch.cuda.current_stream(stream.device_index)
-        torch.cuda.set_stream(stream)
+        # The streams of `torch.cuda` run much more Python code than these.
+        replaced = torch.accelerator.current_stream(stream.device_index)
+        torch.accelerator.set_stream(stream)
         try:
             yield replaced
         finally:
-            torch.cuda.set_stream(replaced)
+            torch.accelerator.set_stream(replaced)
 
 
 def split(array: Floats, sizes: Sequence[int]) -> list[Floats]:
@@ -335,7 +337,7 @@ def _download_beside(values: Tensor, host: Tensor) -> torch.cuda.Event:
     with _using(stream) as computing:
         stream.wait_stream(computing)
         host.copy_(values, non_blocking=True)
-        event.record(stream)
+        event.record()
     # The next step must not take this memory while it is read.
     values.record_stream(stream)
     return event

@@ -176,9 +176,10 @@ def find_backend(backend: str | _Function) -> _Function:
     return found
 
 
-def noticing_new_hooks(compiled: _Function) -> _Function:
-    """Makes a compiled function run the hooks that are added later, which it ignores by default."""
-    noticing: _Function = torch._dynamo.config.patch(skip_nnmodule_hook_guards=False)(compiled)
+def noticing_new_hooks() -> AbstractContextManager[None]:
+    """Makes what is compiled in a block run hooks that are added later, which it would ignore."""
+    noticing: AbstractContextManager[None]
+    noticing = torch._dynamo.config.patch(skip_nnmodule_hook_guards=False)
     return noticing
 
 

@@ -2,7 +2,9 @@
 
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from itertools import cycle
 from types import FunctionType
 
@@ -106,8 +108,10 @@ class CompiledLoss:
         self._running: _Variant | None = None
         # PyTorch limits the graphs for each code object, so runs must not share one.
         own = FunctionType(_traced_loss.__code__.replace(), globals())
-        compiled = torch.compile(own, backend=self._compile, fullgraph=True, dynamic=False)
-        self._compiled: _Compiled | None = _torch_private.noticing_new_hooks(compiled)
+        self._compiled: _Compiled | None
+        self._compiled = torch.compile(own, backend=self._compile, fullgraph=True, dynamic=False)
+        #: The settings for the guards of a new graph, which PyTorch builds after `_compile`.
+        self._settings: ExitStack | None = None
         if model.group is not None:
             self._give_up("a process group communicates during its passes")
         elif method.backend is None and not self._captures:
@@ -159,6 +163,9 @@ class CompiledLoss:
             self._give_up(_torch_private.compile_failure(error))
             return None
         finally:
+            if self._settings is not None:
+                self._settings.close()
+                self._settings = None
             results.batch.release(batch)
             self._results = None
             self._running = None
@@ -179,9 +186,11 @@ class CompiledLoss:
         traced = graph.forward if backend is None else backend(graph, examples)
         variant = _Variant(traced, self._captures and obstacle is None)
         self._variants.append(variant)
-        return lambda *inputs: self._run(variant, inputs)
+        self._settings = self._settings or ExitStack()
+        self._settings.enter_context(_torch_private.noticing_new_hooks())
+        return partial(self._run, variant)
 
-    def _run(self, variant: _Variant, inputs: Sequence[Tensor]) -> Sequence[Tensor]:
+    def _run(self, variant: _Variant, *inputs: Tensor) -> Sequence[Tensor]:
         self._running = variant
         if variant.captures and not (variant.capture and variant.capture.fits(inputs)):
             self._capture(variant, inputs)

@@ -8,7 +8,7 @@ modules. A later step makes those lookups first, and hands out the results when 
 import copy
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -51,7 +51,7 @@ class _Lookup(NamedTuple):
         values = [parts[index] for index in self.arguments]
         count = len(values) - len(self.keywords)
         named = dict(zip(self.keywords, values[count:], strict=True))
-        with torch.set_grad_enabled(self.has_gradient):
+        with nullcontext() if self.has_gradient else torch.no_grad():
             return self.forward(self.module, *values[:count], **named)
 
 

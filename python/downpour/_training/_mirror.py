@@ -220,6 +220,11 @@ class Mirror:
         return {variable.path: variable.tensor for variable in variables}
 
     @property
+    def has_buffers(self) -> bool:
+        """Whether any buffer travels with the steps."""
+        return bool(self.buffers or self.merged_buffers)
+
+    @property
     def device(self) -> torch.device:
         """The device to which a step's values should come in one piece."""
         return self.served_weights[0].tensor.device if self.served_weights else torch.device("cpu")
@@ -322,10 +327,10 @@ class Mirror:
 
     def _watch_served_weights(self) -> None:
         tensors = [variable.tensor for variable in self.served_weights]
-        if all(tensor.is_cpu for tensor in tensors):
-            self._detector = None
-        elif self._detector is not None and self._detector.fits(tensors):
+        if self._detector is not None and self._detector.fits(tensors):
             self._detector.expect(tensors)
+        elif all(tensor.is_cpu for tensor in tensors):
+            self._detector = None
         else:
             self._detector = WriteDetector(tensors)
 
@@ -373,6 +378,8 @@ class Mirror:
         }
         findings = {} if self._detector is None else self._detector.findings()
         counts = self.counts_on_devices() if with_counts else []
+        if not (counts or self.has_buffers):
+            return Reading(transfer.add(gradients), {}, {}, {}, {}, transfer.add(findings))
         return replace(
             self._read_buffers(transfer),
             gradients=transfer.add(gradients),
@@ -488,6 +495,8 @@ class Mirror:
 
     def before_forward(self, is_step: bool) -> None:
         """Separates what the program has set from what a forward pass is about to change."""
+        if not self.has_buffers:
+            return
         compared = []
         for buffer in self.buffers:
             if buffer.tensor.is_cpu or buffer.is_touched() or self._has_run_outside_step:
@@ -524,7 +533,7 @@ class Mirror:
 
     def _store_resets(self) -> dict[Variable, Floats]:
         """A reset that every worker makes must count once, so it replaces the job's values."""
-        if self._store is None:
+        if self._store is None or not self.merged_buffers:
             return {}
         resettable = (buffer for buffer in self.merged_buffers if buffer.rule != "last")
         changed = [buffer for buffer in resettable if buffer.may_have_changes()]

@@ -328,7 +328,7 @@ class AttachedModel:
                         if parameter.shape[1] == rows.shape[1]
                     ]
                     rows = torch.cat([rows, *(parameter.to(rows) for parameter in empty)])
-            padding = len(keys) if len(rows) > len(keys) else None
+            padding = len(keys) if rows.shape[0] > len(keys) else None
             found.append(Found(rows, positions.to(rows.device), padding))
         return found
 

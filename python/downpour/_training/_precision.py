@@ -4,7 +4,7 @@ The method is that of Micikevicius et al., "Mixed Precision Training", ICLR 2018
 """
 
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Literal
 
 import torch
@@ -55,6 +55,7 @@ class Precision:
         if dtype in (None, torch.float32):
             kinds = set(filter(is_autocast_available, kinds))
         self._dtypes = {kind: dtype or _callers_dtype(kind) for kind in kinds}
+        self._casts = any(own != torch.float32 for own in self._dtypes.values())
         self._scaler = None
         if torch.float16 in self._dtypes.values():
             _require_scalable(module)
@@ -63,8 +64,8 @@ class Precision:
         self._has_applied = False
 
     def autocast(self) -> AbstractContextManager[None]:
-        """Returns the context of a forward pass."""
-        return _autocast(self._dtypes)
+        """Returns the context of a forward pass, inside of `suspended`."""
+        return _autocast(self._dtypes) if self._casts else nullcontext()
 
     def suspended(self) -> AbstractContextManager[None]:
         """Returns the context of the whole loop, whose backward passes and steps must not cast."""

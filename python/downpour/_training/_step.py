@@ -502,9 +502,9 @@ class Step:
         self._require_exact_codes(native)
         self._warn_of_missing_gradients()
         self._report_newly_frozen(native)
-        self._mirror.store_exact_buffers(
-            only_cheap=not self._compares_all_buffers, skipped=self._mirror.counts_on_devices()
-        )
+        if self._mirror.exact_buffers:
+            counts = self._mirror.counts_on_devices()
+            self._mirror.store_exact_buffers(not self._compares_all_buffers, skipped=counts)
 
     @property
     def _compares_all_buffers(self) -> bool:
@@ -575,8 +575,7 @@ class Step:
         self._passes.note_step()
         self.abandon()
         native = self.require_job()
-        has_buffers = bool(self._mirror.buffers or self._mirror.merged_buffers)
-        if not (has_buffers and native.is_in_fixed_round()):
+        if not (self._mirror.has_buffers and native.is_in_fixed_round()):
             self._session.report_overflow([])
             return
         updates = self._mirror.buffer_updates()
@@ -603,7 +602,8 @@ class Step:
         self._batch_rows = None
         self._has_forward_begun = False
         self._samples.clear()
-        self._abandoned_samples = Counter()
+        if self._abandoned_samples:
+            self._abandoned_samples = Counter()
         if self._items is not None:
             self._items.end_step()
         self._mirror.mark_buffers_as_shared()
@@ -667,8 +667,11 @@ class Step:
                     )
 
     def _warn_of_missing_gradients(self) -> None:
+        missing = [rows for rows in self._tables.values() if not rows.has_gradient]
+        if not missing:
+            return
         trainable = [rows for rows in self._tables.values() if rows.parameter.requires_grad]
-        missing = [rows for rows in trainable if not rows.has_gradient]
+        missing = [rows for rows in missing if rows.parameter.requires_grad]
         if len(missing) < len(trainable):
             missing = [rows for rows in missing if rows.expects_gradient]
         if missing and self.pushes_rows():
@@ -811,19 +814,24 @@ class Step:
         if values is None:
             return
         self._mirror.check_before_write()
-        self._warn_of_changed_tables()
+        # A step looks at the tables before its push.
+        if not is_of_step:
+            self._warn_of_changed_tables()
         has_gradients = self.has_gradients
-        # The step's download tells whether the program has set those statistics.
-        unread = self._mirror.statistics_on_devices() if is_of_step and not self.is_open else []
-        assigned = {}
-        # No step will push what has changed since a forward pass that left no gradients.
-        if not (self.is_open and has_gradients):
-            assigned = self._mirror.store_assigned_buffers(skipped=unread)
-        assigned |= self._mirror.store_deferred_assignments()
-        if assigned:
-            values = list(map(assigned.get, self._mirror.variables, values))
-        with self._mirror.keeping_assignments(unread):
-            self._mirror.write(values, keep_buffers, None if assigned else joined)
+        if self._mirror.has_buffers:
+            # The step's download tells whether the program has set those statistics.
+            unread = self._mirror.statistics_on_devices() if is_of_step and not self.is_open else []
+            assigned = {}
+            # No step will push what has changed since a forward pass that left no gradients.
+            if not (self.is_open and has_gradients):
+                assigned = self._mirror.store_assigned_buffers(skipped=unread)
+            assigned |= self._mirror.store_deferred_assignments()
+            if assigned:
+                values = list(map(assigned.get, self._mirror.variables, values))
+            with self._mirror.keeping_assignments(unread):
+                self._mirror.write(values, keep_buffers, None if assigned else joined)
+        else:
+            self._mirror.write(values, joined=joined)
         self._is_inexact = is_of_step and self._session.native.steps_differ_from_model()
         if self._is_inexact:
             names = (variable.name for variable in self._mirror.variables)

@@ -86,15 +86,12 @@ class Batch:
     """
 
     def __init__(self, schema: Schema, columns: _native.Columns, number: int | None = None) -> None:
-        def optional(array: NDArray[np.generic]) -> Tensor | None:
-            return torch.from_numpy(array) if array.size else None
-
         size = columns.size
         self.features = schema.features
         self.number_names = schema.numbers
         self.spec = schema.spec
         values = torch.from_numpy(columns.values)
-        weights = optional(columns.value_weights)
+        weights = _optional(columns.value_weights)
         pairs = zip(schema.features, columns.weighted, strict=True)
         self._weighted: list[bool] = [feature.weighted or found for feature, found in pairs]
         if weights is None and any(self._weighted):
@@ -105,11 +102,10 @@ class Batch:
         matrix = columns.labels.reshape(size, len(schema.labels))
         #: The values of each label, which stay on the host.
         self.host_labels: dict[str, Floats] = dict(zip(schema.labels, matrix.T, strict=True))
-        labels = torch.from_numpy(matrix)
-        self.labels = labels[:, 0] if len(schema.labels) == 1 else labels
-        self.weights = optional(columns.weights)
+        self.labels = torch.from_numpy(columns.labels if len(schema.labels) == 1 else matrix)
+        self.weights = _optional(columns.weights)
         self._loss_weights: Tensor | None = None
-        self.users = optional(columns.users)
+        self.users = _optional(columns.users)
         self.epoch = columns.epoch
         #: The floats that the loader has moved to a device.
         self.moved: list[Moved] = []
@@ -251,6 +247,10 @@ class Batch:
         return batch
 
 
+def _optional(array: NDArray[np.generic]) -> Tensor | None:
+    return torch.from_numpy(array) if array.size else None
+
+
 def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:
     """Moves the floats of a batch to `device`. The IDs stay where lookups need them."""
 
@@ -263,7 +263,8 @@ def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:
         if not (tensor.is_cpu or tensor.is_inference()):
             batch.moved.append(Moved(tensor, _torch_private.version(tensor), original))
 
-    batch.sparse = copy.copy(batch.sparse)
+    if batch.sparse.weights_or_none() is not None:
+        batch.sparse = copy.copy(batch.sparse)
     for owner in (batch, batch.sparse):
         for name, value in vars(owner).items():
             if isinstance(value, Tensor) and value.is_floating_point():

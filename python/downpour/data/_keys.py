@@ -5,7 +5,7 @@ import decimal
 import numbers
 import uuid
 from collections.abc import Sequence
-from typing import Any, TypeGuard
+from typing import Any, TypeGuard, cast
 
 import numpy as np
 import torch
@@ -93,6 +93,8 @@ def _array(ids: Ids, argument: str, kinds: str = "iuUSOT") -> NDArray[np.generic
 def to_keys(ids: Ids, table: str, argument: str) -> Keys:
     """Returns keys in the shape of `ids`. An integer is its own key, and a string is hashed."""
     array = _array(ids, argument)
+    if array.dtype == np.int64 and array.flags.aligned:
+        return cast(Keys, array)
     if array.dtype.kind in "iu":
         # The native module misreads unaligned arrays, such as a field of packed records.
         return np.require(array, np.int64, "A")

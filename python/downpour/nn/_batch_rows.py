@@ -38,17 +38,6 @@ class Selection(NamedTuple):
     positions: Tensor
 
 
-class _Span(NamedTuple):
-    """Where the rows, the floats and the IDs of consecutive tables start and end."""
-
-    first_row: int
-    end_row: int
-    first_value: int
-    end_value: int
-    first_id: int
-    end_id: int
-
-
 class BatchRows:
     """The rows of a step. They are on `device` once `upload` has been sent."""
 
@@ -74,7 +63,8 @@ class BatchRows:
             is_one_hot = set(columns.extents) == {(self._size, 1)}
             self._host_lengths = lengths = lengths[:1] if is_one_hot else lengths
             upload.add(torch.from_numpy(lengths), device, partial(setattr, self, "_lengths"))
-        # This runs for each table of each step, and a plain tuple is made much faster.
+        #: Where the rows, the floats and the IDs of each table start and end. A plain tuple is
+        #: made much faster than a named one.
         self._spans: dict[str, tuple[int, int, int, int, int, int]] = {}
         row = value = first = 0
         for (name, rows, ids), floats in zip(pulled.tables, self._values.sizes, strict=True):
@@ -116,15 +106,19 @@ class BatchRows:
                 ends[-1][1] = span
             else:
                 ends.append([span, span])
-        runs = [_run(_Span(*first), _Span(*last)) for first, last in ends]
+        keys_of_runs = []
+        values = []
         positions = []
         rows = 0
-        for run in runs:
-            own = self._positions[run.first_id : run.end_id]
-            positions.append(own if rows == run.first_row else own + (rows - run.first_row))
-            rows += run.end_row - run.first_row
-        keys = np.concatenate([self._keys[run.first_row : run.end_row] for run in runs])
-        values = [self._values.tensor[run.first_value : run.end_value] for run in runs]
+        for first, last in ends:
+            first_row, first_value, first_id = first[::2]
+            end_row, end_value, end_id = last[1::2]
+            keys_of_runs.append(self._keys[first_row:end_row])
+            values.append(self._values.tensor[first_value:end_value])
+            own = self._positions[first_id:end_id]
+            positions.append(own if rows == first_row else own + (rows - first_row))
+            rows += end_row - first_row
+        keys = keys_of_runs[0] if len(ends) == 1 else np.concatenate(keys_of_runs)
         return Selection(keys, counts, _join(values), _join(positions))
 
     def _select_padded(self, request: Request) -> Selection | None:
@@ -142,10 +136,6 @@ class BatchRows:
         positions.masked_scatter_(mask.flatten(), found.positions)
         zeros = found.values.new_zeros(self._dims[request.table])
         return found._replace(values=torch.cat([found.values, zeros]), positions=positions)
-
-
-def _run(first: _Span, last: _Span) -> _Span:
-    return first._replace(end_row=last.end_row, end_value=last.end_value, end_id=last.end_id)
 
 
 def _join(parts: list[Tensor]) -> Tensor:

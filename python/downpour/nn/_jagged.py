@@ -76,6 +76,10 @@ def _integers(name: str, values: ArrayLike) -> NDArray[np.int64]:
         if values.is_floating_point():
             raise TypeError(f"{name} must hold integers, got dtype {values.dtype}")
         values = values.cpu()
+        if values.dtype == torch.int64 and values.ndim == 1 and values.layout == torch.strided:
+            plain: NDArray[np.int64] = values.numpy()
+            if plain.flags.carray:
+                return plain
     try:
         array = np.asarray(values)
     except (TypeError, ValueError):
