@@ -20,8 +20,9 @@ use descent::Descent;
 
 /// The missed steps from which gradients are corrected. Two workers do not need that.
 const CORRECTED_STEPS_MIN: f64 = 1.5;
-/// The same for a job with momentum, which can diverge with two workers.
-const CORRECTED_STEPS_MIN_WITH_MOMENTUM: f64 = 0.75;
+/// The same for a job with momentum, which can diverge with two workers, and for a worker on a GPU
+/// that misses its own last step, whose user expects the quality of one worker.
+const SENSITIVE_STEPS_MIN: f64 = 0.75;
 /// The mean staleness above which even corrected gradients often cost quality.
 const HIGH_CORRECTED_STEPS: f64 = 12.0;
 /// The number of steps that the recent staleness covers, and that precede a warning.
@@ -42,7 +43,8 @@ pub(crate) struct Asynchrony {
     missed: Mean,
     /// A moving average of the steps of other workers among these.
     recent: f64,
-    /// The same for the worker's own steps that it has not replayed, because it is not alone.
+    /// The same for the worker's own steps that it has not replayed, because it is not alone or
+    /// because a GPU still had them.
     recent_own: f64,
     /// The number of steps so far, up to [`RECENT_STEPS`].
     steps: u32,
@@ -100,9 +102,9 @@ impl Asynchrony {
     pub(crate) fn missed_steps(&self) -> u32 {
         let missed = self.recent + self.recent_own;
         // One stray record must not change the arithmetic of a lone worker.
-        let is_sensitive = self.has_momentum && self.steps > 1;
-        let least =
-            if is_sensitive { CORRECTED_STEPS_MIN_WITH_MOMENTUM } else { CORRECTED_STEPS_MIN };
+        let misses_own_step = self.steps == RECENT_STEPS && self.recent_own >= SENSITIVE_STEPS_MIN;
+        let is_sensitive = (self.has_momentum && self.steps > 1) || misses_own_step;
+        let least = if is_sensitive { SENSITIVE_STEPS_MIN } else { CORRECTED_STEPS_MIN };
         if missed < least || !self.corrects { 0 } else { missed.round() as u32 }
     }
 
@@ -176,6 +178,16 @@ mod tests {
         assert_eq!(after(7.0, 7.0), (7, false));
         assert_eq!(after(7.0, 0.0), (0, true));
         assert_eq!(after(31.0, 31.0), (31, true));
+    }
+
+    #[test]
+    fn a_worker_that_keeps_missing_its_last_step_is_corrected() {
+        let after = |steps| {
+            let mut asynchrony = Asynchrony::new(true);
+            (0..steps).for_each(|_| asynchrony.observe(1.0, 0.0, 1.0));
+            asynchrony.missed_steps()
+        };
+        assert_eq!([after(2), after(RECENT_STEPS)], [0, 1]);
     }
 
     #[test]

@@ -73,7 +73,7 @@ impl LoopReport {
         if device > waits.max(device_min) {
             ("device", "use a lower precision, a faster device or more workers")
         } else if waits <= WAITS_MAX && self.device.is_some() {
-            ("main thread", "use larger batches, launch fewer kernels, or read fewer values back")
+            ("main thread", "use larger batches, compile the model, or read fewer values back")
         } else if waits <= WAITS_MAX {
             ("computing", "use a faster device or more workers")
         } else if reading > waiting {
