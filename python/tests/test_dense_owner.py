@@ -449,6 +449,7 @@ def test_a_layer_that_is_pruned_later_raises(job, tmp_path):
     job.save(tmp_path)
 
 
+@pytest.mark.device
 def test_a_hook_of_the_dense_optimizer_can_clip_the_rows(job):
     def clipping(model, optimizer):
         def clip(*_):

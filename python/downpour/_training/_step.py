@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from downpour import _native
+from downpour._base import _torch_private
 from downpour._base._device import Download, Floats, Upload, download, split
 from downpour._base._torch_private import own_tensor, profiled
 from downpour._training._computation import Computation, ComputationLog
@@ -541,13 +542,11 @@ class Step:
     ) -> None:
         self._assign_between_rounds()
         if self.owner is not None:
-            # The hooks of its optimizers may clip all gradients of the model.
-            self._divide_gradients()
             has_finite_rows = all(np.isfinite(values).all() for _, _, values in tables)
             is_finite = has_finite_rows and math.isfinite(self._last_loss or 0)
             with profiled("downpour::dense_step"):
                 applies = self.owner.agree(is_finite)
-                self.owner.step(applies)
+                tables = self._step_owner(self.owner, applies, tables)
             if self.owner.is_collective and is_finite and not applies:
                 # The engine then rejects the step as it does on the rank that is at fault.
                 self._last_loss = math.nan
@@ -555,6 +554,24 @@ class Step:
         computation = self._end_for_push()
         gradients = Gradients([*tables, *items], updates, self._last_loss)
         self._note_push(self._session.push(gradients, samples, computation))
+
+    def _step_owner(
+        self, owner: DenseOwner, applies: bool, tables: Sequence[TableUpdate]
+    ) -> Sequence[TableUpdate]:
+        """Returns the gradients of the rows, which a hook of the owner's optimizers may clip."""
+        self._divide_gradients()
+        versions = self._gradient_versions()
+        owner.step(applies)
+        if self._gradient_versions() == versions:
+            return tables
+        transfer = Download()
+        changed = self._read_rows(transfer)
+        transfer.receive()
+        return changed()
+
+    def _gradient_versions(self) -> list[tuple[int, int]]:
+        gradients = (own.gradient for own in row_gradients(self._tables.values()))
+        return [(own.data_ptr(), _torch_private.version(own)) for own in gradients]
 
     def _end_for_push(self) -> Computation:
         self._passes.note_step()
