@@ -219,7 +219,7 @@ class Run:
             # The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
             # A quiet stream consists of such batches.
             share = len(batch) / loader.options.train_options.batch_size
-            self._precision.scaled(loss * share).backward()
+            self._precision.scaled(loss if share == 1 else loss * share).backward()
             return loss
 
         def run_loop() -> None:
@@ -227,8 +227,11 @@ class Run:
             with closing(batches), torch.enable_grad(), self._precision.suspended():
                 for batch in batches:
                     is_applied = self._precision.step(optimizer, compute(batch))
-                    # The step has copied the loss to the host, together with the gradients.
-                    self._record(batch, self._step.last_loss if is_applied else None)
+                    # `Loader.best` counts epochs from 1 too.
+                    self._epoch = batch.epoch + 1
+                    if is_applied:
+                        # The step copies the loss to the host, together with the gradients.
+                        self._step.after_push(partial(self._record, self._epoch, len(batch)))
 
         self._repeat_after_failures(run_loop, loader)
         return {
@@ -269,13 +272,11 @@ class Run:
         _log.warning("training has failed on a batch, and tries again: %r", error)
         return True
 
-    def _record(self, batch: Batch, loss: float | None) -> None:
-        # `Loader.best` counts epochs from 1 too.
-        self._epoch = epoch = batch.epoch + 1
+    def _record(self, epoch: int, samples: int, loss: float | None) -> None:
         if loss is not None and math.isfinite(loss):
             entry = self._epochs.setdefault(epoch, {"epoch": epoch, "samples": 0, "loss": 0.0})
-            entry["samples"] += len(batch)
-            entry["loss"] += (loss - entry["loss"]) * len(batch) / entry["samples"]
+            entry["samples"] += samples
+            entry["loss"] += (loss - entry["loss"]) * samples / entry["samples"]
 
 
 class SchemaLoss:
@@ -376,7 +377,8 @@ class SchemaLoss:
 def _check_labels(schema: Schema, batch: Batch) -> None:
     for name, labels in batch.host_labels.items():
         objective = schema.objectives.get(name)
-        if objective == "regression":
+        # The usual batch has only zeros and ones, which takes few operations to see.
+        if objective == "regression" or (labels == labels.astype(bool)).all():
             continue
         is_invalid = (labels < 0) | (labels > 1)
         if objective is None:

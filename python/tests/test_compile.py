@@ -2,20 +2,25 @@
 
 import copy
 import itertools
+import json
+import random
+import warnings
 from contextlib import contextmanager
 from typing import NamedTuple
 
 import devices
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 import torch
 import torch.nn.functional as F
-from support import DEVICE
+from support import DEVICE, psctl
 from torch import nn
 
 import downpour
 from downpour import models
+from downpour._base import _torch_private
 from downpour.optim import SGD, Adagrad
 
 pytestmark = pytest.mark.filterwarnings("error:compile")
@@ -41,17 +46,21 @@ _names = itertools.count()
 
 def clicks():
     """Some items are missing, and the lists become longer with every batch."""
-    random = np.random.default_rng(0)
-    item = random.integers(1, 40, ROWS)
+
+    def bag(end, size):
+        return generator.integers(1, end, generator.integers(size)).tolist()
+
+    generator = np.random.default_rng(0)
+    item = generator.integers(1, 40, ROWS)
     longest = 2 + np.arange(ROWS) // BATCH
     return pa.table(
         {
-            "user": random.integers(1, 90, ROWS),
+            "user": generator.integers(1, 90, ROWS),
             "item": pa.array(item, mask=(np.arange(ROWS) > 4 * BATCH) & (item < 5)),
-            "tags": [random.integers(1, 30, random.integers(size)).tolist() for size in longest],
-            "seen": [random.integers(1, 40, random.integers(size)).tolist() for size in longest],
-            "price": random.random(ROWS),
-            "weight": 0.5 + random.random(ROWS),
+            "tags": [bag(30, size) for size in longest],
+            "seen": [bag(40, size) for size in longest],
+            "price": generator.random(ROWS),
+            "weight": 0.5 + generator.random(ROWS),
             "click": item % 2,
         }
     )
@@ -188,10 +197,20 @@ class EveryForm(nn.Module):
         return (self.norm(user + history + item + batch.numbers) * tags).sum(1)
 
 
-@pytest.mark.device
 def test_every_form_of_lookup_is_compiled(cluster):
     with replays(4):
         compare(cluster, EveryForm())
+
+
+@pytest.mark.cuda
+@pytest.mark.parametrize("precision", [None, pytest.param("float16", marks=pytest.mark.full)])
+def test_result_of_a_compiler_is_captured(cluster, monkeypatch, precision):
+    # This backend shares all with Inductor but the kernels, which the stub cannot run.
+    backend = _torch_private.find_backend("aot_eager")
+    monkeypatch.setattr(_torch_private, "find_backend", lambda name: backend)
+    model = Net() if precision else EveryForm()
+    with replays(4):
+        compare(cluster, model, True, DEVICE, 1e-3 if precision else 1e-5, precision=precision)
 
 
 @pytest.mark.device
@@ -260,6 +279,38 @@ def test_dropout_differs_from_step_to_step(cluster):
     assert len({tuple(mask.tolist()) for mask in masks}) == len(masks)
 
 
+@pytest.mark.full
+@pytest.mark.device
+def test_stream_gets_the_scores_of_compiled_steps(cluster, tmp_path):
+    # A window needs 1,000 samples.
+    pq.write_table(pa.concat_tables([clicks()] * 5), tmp_path / "0.parquet")
+    model = Net()
+    windows = []
+    with replays(4):
+        for compile in (False, COMPILE):
+            with cluster.job(f"compiled-{next(_names)}", shards=2) as job:
+                stream = downpour.Stream(tmp_path, follow=False)
+                options = {"batch_size": 5 * BATCH, "pipeline_depth": 1, "device": DEVICE}
+                job.fit(copy.deepcopy(model), stream, SCHEMA, compile=compile, **options)
+                described = json.loads(psctl(cluster, "job", "describe", job.name, "-o", "json"))
+            cluster.delete_job(job.name)
+            windows += described["stream"]["windows"]
+    expected, actual = windows
+    assert actual["samples"] == 5 * ROWS
+    assert actual["log_loss"] == pytest.approx(expected["log_loss"], abs=1e-5)
+
+
+@pytest.mark.cuda
+def test_replayed_step_waits_only_for_the_earlier_one(job, stub):
+    model = models.MMoE({**SCHEMA, "key": [{"column": "user"}]}, hidden=[8]).to(DEVICE)
+    steps = stub.record_steps(job.optimizer(model))
+    job.fit(model, clicks(), batch_size=BATCH, drop_last=True, pipeline_depth=2, compile=COMPILE)
+    for step in steps[4:7]:
+        assert (step.replays, step.stalls, step.pageable) == (1, 0, 0)
+        assert step.waits <= 1
+        assert step.launches < steps[1].launches / 2
+
+
 def other_keys(model, batch):
     return model.items(batch["item"].roll(1)).sum(1)
 
@@ -298,6 +349,65 @@ def test_model_without_one_graph_runs_eagerly(cluster, extra, cause):
     ):
         compare(cluster, Net(extra), epochs=1 + (extra is later_lookup))
     assert len(seen) == 1
+
+
+def draw(model, batch):
+    return random.random() * batch.numbers[:, 0]
+
+
+def recur(model, batch):
+    model.memory = 0.5 * getattr(model, "memory", 0.0) + batch.numbers.mean()
+    return model.memory
+
+
+def decay(model, batch):
+    model.bound.mul_(0.9)
+    return model.bound
+
+
+def halve_gradient(model):
+    model.mlp[2].register_full_backward_hook(lambda module, inputs, outputs: (inputs[0] / 2,))
+
+
+def hook_all_modules(model):
+    model.handle = nn.modules.module.register_module_forward_hook(
+        lambda module, inputs, result: 2 * result if isinstance(module, nn.Tanh) else None
+    )
+
+
+def swap_activation(model):
+    model.mlp[1] = nn.ReLU()
+
+
+@pytest.mark.full
+@pytest.mark.device
+@pytest.mark.parametrize(
+    ("extra", "change"),
+    [
+        (draw, None),
+        (recur, None),
+        (decay, None),
+        (None, halve_gradient),
+        (None, hook_all_modules),
+        (None, swap_activation),
+    ],
+)
+def test_unusual_program_gets_the_eager_result(cluster, extra, change):
+    def prepare(model, step):
+        if step == 5 and change is not None:
+            change(model)
+        if step == 8:
+            random.seed(0)
+            if change is hook_all_modules:
+                model.handle.remove()
+
+    model = Net(extra)
+    model.register_buffer("bound", torch.ones(1))
+    random.seed(0)
+    # Whether these can be compiled depends on the version of PyTorch.
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "compile")
+        compare(cluster, model, prepare=prepare)
 
 
 def host_labels(model, batch):

@@ -103,6 +103,31 @@ def test_forbidden_memory_raises_in_views_and_is_not_freed():
     assert array.all()
 
 
+def test_members_are_found_without_getattr():
+    norm = nn.BatchNorm1d(2)
+    norm.plain = torch.ones(1)
+    for name in ("weight", "running_mean", "plain"):
+        assert _torch_private.own_tensor(norm, name) is getattr(norm, name)
+    assert _torch_private.own_members(nn.Sequential(norm)) == ({"0": norm}, {})
+    assert list(_torch_private.own_members(norm)[1]) == ["weight", "bias"]
+
+
+def test_tensors_are_joined_and_copied_together():
+    matrix = nn.Parameter(torch.arange(4.0).view(2, 2).T)
+    joined = _torch_private.joined([matrix, torch.tensor(7.0)])
+    assert joined.tolist() == [0, 2, 1, 3, 7] and not joined.requires_grad
+    assert _torch_private.joined([joined]).data_ptr() != joined.data_ptr()
+    target = torch.zeros(5, dtype=torch.bfloat16)
+    _torch_private.copy_all([target], [joined])
+    assert target.tolist() == joined.tolist() and _torch_private.version(target) == 1
+
+
+def test_blocks_are_labeled_for_a_running_profiler():
+    with torch.profiler.profile() as profile, _torch_private.profiled("block"):
+        pass
+    assert "block" in {event.name for event in profile.events()}
+
+
 def test_pytree_names_the_leaves():
     pytree = _torch_private.pytree
     paths = pytree.tree_map_with_path(lambda path, _: "".join(map(str, path)), {"a": [7]})
@@ -173,10 +198,10 @@ def test_function_is_compiled_like_a_module():
 def test_compiled_function_runs_a_new_hook():
     module = nn.Tanh()
     compiled = torch.compile(lambda tensor: module(tensor), backend="eager", fullgraph=True)
-    noticing = _torch_private.noticing_new_hooks(compiled)
-    assert noticing(torch.zeros(1)) == 0
+    with _torch_private.noticing_new_hooks():
+        assert compiled(torch.zeros(1)) == 0
     handle = module.register_forward_hook(lambda module, inputs, result: result + 1)
-    assert noticing(torch.zeros(1)) == 1
+    assert compiled(torch.zeros(1)) == 1
     assert [list(hooks) for hooks in _torch_private.forward_hooks(module)] == [[], [handle.id]]
 
 

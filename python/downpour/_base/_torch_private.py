@@ -15,7 +15,7 @@ PyTorch in turn reads some private members of our subclasses, which must define 
 import sys
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -25,6 +25,7 @@ from torch import Tensor, nn
 # The type of the ATen operators that a dispatch mode receives has no public name.
 from torch._ops import OpOverload as Operator
 from torch.amp.grad_scaler import GradScaler
+from torch.profiler import record_function
 
 # The types that get the fast path of clipping are listed only here.
 from torch.utils import _foreach_utils
@@ -58,6 +59,39 @@ if torch.__version__ < f"{OLDEST}.dev0":
 def version(tensor: Tensor) -> int:
     """Counts the writes in place. A comparison of values would wait for the device."""
     return tensor._version
+
+
+def own_tensor(module: nn.Module, name: str) -> Tensor:
+    """Returns a parameter or a buffer. `getattr` takes ten times as long, many times per step."""
+    tensor: Tensor | None = module._parameters.get(name)
+    if tensor is None:
+        tensor = module._buffers.get(name)
+    found: Tensor = getattr(module, name) if tensor is None else tensor
+    return found
+
+
+def own_members(module: nn.Module) -> tuple[Mapping[str, object], Mapping[str, object]]:
+    """Returns a module's children and its parameters by name, without a copy or a generator."""
+    return module._modules, module._parameters
+
+
+def joined(tensors: list[Tensor]) -> Tensor:
+    """Returns a new flat tensor with all elements. Public functions flatten each in Python."""
+    with torch.no_grad():
+        flat: Tensor = torch._C._nn.flatten_dense_tensors(tensors)
+        # One tensor is only viewed.
+        return flat.clone() if len(tensors) == 1 else flat
+
+
+def copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copies many tensors in one kernel. PyTorch documents this under its private name."""
+    if targets:
+        torch._foreach_copy_(targets, sources)
+
+
+def profiled(name: str) -> AbstractContextManager[object]:
+    """Labels a block for PyTorch's profiler. `record_function` is slow even without one."""
+    return record_function(name) if torch._C._autograd._profiler_enabled() else nullcontext()
 
 
 def is_view_of(view: Tensor, base: object) -> bool:
@@ -142,9 +176,10 @@ def find_backend(backend: str | _Function) -> _Function:
     return found
 
 
-def noticing_new_hooks(compiled: _Function) -> _Function:
-    """Makes a compiled function run the hooks that are added later, which it ignores by default."""
-    noticing: _Function = torch._dynamo.config.patch(skip_nnmodule_hook_guards=False)(compiled)
+def noticing_new_hooks() -> AbstractContextManager[None]:
+    """Makes what is compiled in a block run hooks that are added later, which it would ignore."""
+    noticing: AbstractContextManager[None]
+    noticing = torch._dynamo.config.patch(skip_nnmodule_hook_guards=False)
     return noticing
 
 
@@ -279,12 +314,12 @@ def when_cuda_starts(callback: Callable[[], None]) -> None:
 
     Any public way would start CUDA, also in a program that never uses it or that forks later.
     """
-    torch.cuda._lazy_call(callback)  # type: ignore[no-untyped-call]
+    torch.cuda._lazy_call(callback)
 
 
 def has_used_gpu(index: int) -> bool:
     """Returns whether this process has a context on a GPU. No public call asks for that."""
-    return torch._C._cuda_hasPrimaryContext(index)
+    return bool(torch._C._cuda_hasPrimaryContext(index))  # type: ignore[attr-defined]
 
 
 def disable_autocast(program: torch.export.ExportedProgram) -> None:

@@ -1,7 +1,8 @@
 """Keeps a module's dense weights and buffers equal to named arrays. This module knows no job."""
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
@@ -22,6 +23,7 @@ from downpour._training._variables import (
     PackedBuffer,
     Variable,
     has_changes,
+    keeping_assignments,
     take_weight_changes,
 )
 from downpour._training._writes import WriteDetector
@@ -57,6 +59,8 @@ class Reading:
     is_lowered: dict[MergedBuffer, Floats]
     #: For each accelerator, whether the program has changed one of the servers' weights.
     has_writes: dict[torch.device, Floats] = field(default_factory=dict)
+    #: The results of `ExactBuffer.encode_if_new` for the `Mirror.counts_on_devices`.
+    counts: dict[ExactBuffer, Floats] = field(default_factory=dict)
 
 
 class Mirror:
@@ -84,6 +88,10 @@ class Mirror:
         self.variables: list[Variable] = []
         #: The `Reading.assignments`, while they are still on the device.
         self._deferred: dict[Variable, Tensor] = {}
+        #: Those of a step that was pushed late, until its reading has arrived.
+        self._late_deferred: dict[Variable, Tensor] = {}
+        #: The statistics in which the last write has kept that step's values, if it had any.
+        self._kept_for_late_step: Container[Variable] = ()
         #: Whether the statistics have seen a step that has ended without a push.
         self._has_unpushed_statistics = False
         #: The resets and assigned statistics that wait for the members of a round.
@@ -94,6 +102,11 @@ class Mirror:
         self._held_statistics: set[Variable] = set()
         #: Watches the `served_weights` while any of them is on an accelerator.
         self._detector: WriteDetector | None = None
+        #: Whether a step that was pushed late has found that the program changed one of them.
+        self._has_late_write = False
+        #: Whether a step has changed a merged buffer. The next step must then see that change, so
+        #: no step may be pushed late.
+        self.has_changing_buffers = False
 
     @property
     def parameters(self) -> list[Variable]:
@@ -206,17 +219,44 @@ class Mirror:
         variables = (*self.parameters, *self.buffers, *self.merged_buffers)
         return {variable.path: variable.tensor for variable in variables}
 
+    @property
+    def has_buffers(self) -> bool:
+        """Whether any buffer travels with the steps."""
+        return bool(self.buffers or self.merged_buffers)
+
+    @property
+    def device(self) -> torch.device:
+        """The device to which a step's values should come in one piece."""
+        return self.served_weights[0].tensor.device if self.served_weights else torch.device("cpu")
+
     @torch.no_grad()
-    def write(self, values: Sequence[Floats], upload: Upload, keep_buffers: bool = False) -> None:
+    def write(
+        self, values: Sequence[Floats], keep_buffers: bool = False, joined: Tensor | None = None
+    ) -> None:
+        """Gives the tensors these values. `joined` has all of them, if they are on a device."""
         if self._store is None:
             self.forget_changes()
+        self._kept_for_late_step = ()
         unpushed = {} if keep_buffers else self._unpushed_statistics()
-        for variable, array in zip(self.variables, values, strict=True):
+        upload = Upload()
+        targets = []
+        sources = []
+        parts = () if joined is None else joined.split_with_sizes([*map(len, values)])
+        device = None if joined is None or self._assignments else joined.device
+        for index, (variable, array) in enumerate(zip(self.variables, values, strict=True)):
             array = self._assignments.get(variable, array)
+            tensor = variable.tensor
             if variable in self._held_statistics:
                 variable.written = array
-            elif not (keep_buffers and variable.momentum):
+            elif keep_buffers and variable.momentum:
+                continue
+            elif tensor.device == device and variable.takes_as_is(array):
+                targets.append(tensor)
+                sources.append(parts[index] if tensor.ndim == 1 else parts[index].view_as(tensor))
+                variable.written = array
+            else:
                 variable.write(array, upload)
+        _torch_private.copy_all(targets, sources)
         upload.send()
         for buffer, change in unpushed.items():
             tensor = buffer.tensor
@@ -235,7 +275,7 @@ class Mirror:
         self._deferred.clear()
         self._detector = None
         self.forget_changes()
-        self.write(values, Upload())
+        self.write(values)
 
     def forget_changes(self) -> None:
         """Makes the next write undo the changes that the job has yet to get."""
@@ -254,6 +294,7 @@ class Mirror:
         self._has_unpushed_statistics = False
         self._has_run_outside_step = False
         self._held_statistics.clear()
+        self._late_deferred = {}
 
     def keep_statistics(self) -> None:
         """Keeps the statistics of a step without a push until the next push, as PyTorch would."""
@@ -290,10 +331,10 @@ class Mirror:
 
     def _watch_served_weights(self) -> None:
         tensors = [variable.tensor for variable in self.served_weights]
-        if all(tensor.is_cpu for tensor in tensors):
-            self._detector = None
-        elif self._detector is not None and self._detector.fits(tensors):
+        if self._detector is not None and self._detector.fits(tensors):
             self._detector.expect(tensors)
+        elif all(tensor.is_cpu for tensor in tensors):
+            self._detector = None
         else:
             self._detector = WriteDetector(tensors)
 
@@ -305,10 +346,12 @@ class Mirror:
         else:
             self.check_unchanged()
 
-    def check_before_push(self, reading: Reading) -> None:
+    def check_before_push(self, reading: Reading | None) -> None:
         """Like `check_unchanged`, but compares the values only if there is a sign of a change."""
         is_written = any(variable.is_written() for variable in self.served_weights)
-        if is_written or any(reading.has_writes.values()):
+        is_found = reading is not None and any(reading.has_writes.values())
+        if is_written or is_found or self._has_late_write:
+            self._has_late_write = False
             self.check_unchanged()
 
     def check_unchanged(self) -> None:
@@ -330,7 +373,7 @@ class Mirror:
             "load or initialize weights, do that before job.optimizer() on a new job"
         )
 
-    def read(self, transfer: Download) -> Reading:
+    def read(self, transfer: Download, with_counts: bool) -> Reading:
         """Returns a reading that is complete once `transfer` has been received."""
         gradients = {
             variable: gradient
@@ -338,11 +381,28 @@ class Mirror:
             if (gradient := variable.tensor.grad) is not None
         }
         findings = {} if self._detector is None else self._detector.findings()
+        counts = self.counts_on_devices() if with_counts else []
+        if not (counts or self.has_buffers):
+            return Reading(transfer.add(gradients), {}, {}, {}, {}, transfer.add(findings))
         return replace(
             self._read_buffers(transfer),
             gradients=transfer.add(gradients),
             has_writes=transfer.add(findings),
+            counts=transfer.add({buffer: buffer.encode_if_new() for buffer in counts}),
         )
+
+    def counts_on_devices(self) -> list[ExactBuffer]:
+        """Returns the batch counts that travel with a step, since reading them would wait."""
+        return [
+            buffer
+            for buffer in self.exact_buffers
+            if buffer.is_batch_count and not buffer.tensor.is_cpu
+        ]
+
+    def _store_counts(self, reading: Reading) -> None:
+        for buffer, parts in reading.counts.items():
+            if self._store is not None and np.isfinite(parts).all():
+                self._store.write_dense(buffer.name, parts)
 
     def _read_buffers(self, transfer: Download) -> Reading:
         values = {variable: variable.tensor for variable in self.buffers}
@@ -365,6 +425,7 @@ class Mirror:
                     "reset it between two steps, or give it the rule 'last'"
                 )
         self._store_finite(reading.assignments)
+        self._store_counts(reading)
         self._forget_statistics()
         updates = []
         for index, variable in enumerate(self.variables):
@@ -373,13 +434,52 @@ class Mirror:
                 if values is None or not has_changes(values):
                     continue
                 variable.forget_changes()
+                self.has_changing_buffers = True
             elif variable.momentum:
-                values = variable.observed(reading.values[variable])
+                values = variable.observed(variable.expected(), reading.values[variable])
             else:
                 values = reading.gradients.get(variable)
             if values is not None:
                 updates.append((index, values))
         return updates
+
+    def late_updates(self, reading: Reading) -> Callable[[], list[tuple[int, Floats]]]:
+        """Like `updates` before the reading has arrived. Any thread may call the result afterward.
+
+        The changes of merged buffers wait for the next step, and assignments for `note_late_push`.
+        """
+        before = {buffer: buffer.expected() for buffer in self.buffers}
+        variables = self.variables
+        self._forget_statistics()
+        self._late_deferred = self._deferred
+        self._deferred = {}
+        self._kept_for_late_step = ()
+
+        def updates() -> list[tuple[int, Floats]]:
+            found = []
+            for index, variable in enumerate(variables):
+                values = reading.gradients.get(variable)
+                if variable in before:
+                    values = variable.observed(before[variable], reading.values[variable])
+                if values is not None and not _is_assignment(reading.assignments.get(variable)):
+                    found.append((index, values))
+            return found
+
+        return updates
+
+    def note_late_push(self, reading: Reading) -> None:
+        """Takes what the reading of `late_updates` has found. The next step may have begun."""
+        self._store_counts(reading)
+        self._has_late_write |= any(reading.has_writes.values())
+        self.has_changing_buffers |= any(map(has_changes, reading.changes.values()))
+        self._late_deferred = {}
+        for buffer, given in reading.assignments.items():
+            if self._store is not None and _is_assignment(given):
+                # The step has pushed no observation, which the assignment would have replaced.
+                after = reading.values[buffer]
+                self._assign(self._store, buffer, after if _is_assignment(after) else given)
+                if buffer in self._kept_for_late_step:
+                    buffer.written = after.copy()
 
     def buffer_updates(self) -> list[tuple[int, Floats]]:
         """Like `updates`, for a step whose gradients are dropped."""
@@ -399,6 +499,8 @@ class Mirror:
 
     def before_forward(self, is_step: bool) -> None:
         """Separates what the program has set from what a forward pass is about to change."""
+        if not self.has_buffers:
+            return
         compared = []
         for buffer in self.buffers:
             if buffer.tensor.is_cpu or buffer.is_touched() or self._has_run_outside_step:
@@ -411,16 +513,22 @@ class Mirror:
         self._store_resets()
         self._has_run_outside_step = not is_step
 
-    def snapshots_on_devices(self) -> dict[Variable, Tensor]:
-        """Returns the snapshots of the statistics that only their device can tell from them."""
+    def statistics_on_devices(self) -> list[Variable]:
+        """Returns the statistics of which only a device can tell whether they have been set."""
         if self._has_run_outside_step or self._has_unpushed_statistics or self._held_statistics:
-            return {}
-        return {
-            buffer: snapshot
+            return []
+        return [
+            buffer
             for buffer in self.buffers
-            if not (buffer.tensor.is_cpu or buffer.is_touched())
-            and (snapshot := buffer.snapshot) is not None
-        }
+            if not (buffer.tensor.is_cpu or buffer.is_touched() or buffer.snapshot is None)
+        ]
+
+    @contextmanager
+    def keeping_assignments(self, statistics: Sequence[Variable]) -> Iterator[None]:
+        """Surrounds a `write` that must not undo assignments to `statistics_on_devices`."""
+        with keeping_assignments(statistics, self._late_deferred):
+            yield
+        self._kept_for_late_step = statistics
 
     def store_assigned_buffers(self, skipped: Container[Variable] = ()) -> dict[Variable, Floats]:
         """Stores the statistics that have changed and the buffers that were reset. Returns both."""
@@ -429,7 +537,7 @@ class Mirror:
 
     def _store_resets(self) -> dict[Variable, Floats]:
         """A reset that every worker makes must count once, so it replaces the job's values."""
-        if self._store is None:
+        if self._store is None or not self.merged_buffers:
             return {}
         resettable = (buffer for buffer in self.merged_buffers if buffer.rule != "last")
         changed = [buffer for buffer in resettable if buffer.may_have_changes()]
@@ -537,11 +645,13 @@ class Mirror:
                 buffer.mark_as_shared()
         return stored
 
-    def store_exact_buffers(self, only_cheap: bool = False) -> None:
+    def store_exact_buffers(
+        self, only_cheap: bool = False, skipped: Container[Variable] = ()
+    ) -> None:
         """Stores the exact buffers that have changed, or only those that every step compares."""
         if self._store is None:
             return
-        for buffer in self.exact_buffers:
+        for buffer in (buffer for buffer in self.exact_buffers if buffer not in skipped):
             if (buffer.is_stored_every_step or not only_cheap) and buffer.has_new_values():
                 if not buffer.is_batch_count and self._store.shares_rounds():
                     raise UsageError(
@@ -550,6 +660,10 @@ class Mirror:
                     )
                 self._store.write_dense(buffer.name, floats(buffer.encode()))
                 buffer.shared = buffer.values().clone()
+
+
+def _is_assignment(values: Floats | None) -> bool:
+    return values is not None and bool(np.isfinite(values).all())
 
 
 def _take_changes(buffer: MergedBuffer, values: Floats) -> None:

@@ -309,7 +309,8 @@ class AttachedModel:
             retire_old_memory(module)
         if trains or (self.trains and self.module.training and torch.is_grad_enabled()):
             for attribute, definition in module.definitions.items():
-                self.tables[definition.name].note_lookup(getattr(module, attribute).requires_grad)
+                own = _torch_private.own_tensor(module, attribute)
+                self.tables[definition.name].note_lookup(own.requires_grad)
         found = []
         for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
             tables = [self.tables[request.table] for request in group]
@@ -327,7 +328,7 @@ class AttachedModel:
                         if parameter.shape[1] == rows.shape[1]
                     ]
                     rows = torch.cat([rows, *(parameter.to(rows) for parameter in empty)])
-            padding = len(keys) if len(rows) > len(keys) else None
+            padding = len(keys) if rows.shape[0] > len(keys) else None
             found.append(Found(rows, positions.to(rows.device), padding))
         return found
 

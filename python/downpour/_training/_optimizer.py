@@ -249,7 +249,13 @@ class Optimizer(torch.optim.Optimizer):
         """Discards the gradients. Those of tables are always set to `None`."""
         if self._model.step.has_gradients:
             self._model.step.abandon()
-        super().zero_grad(set_to_none)
+        if not set_to_none:
+            super().zero_grad(set_to_none)
+            return
+        # PyTorch's method takes several times as long.
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None
 
     @torch.compiler.disable
     def clip_grad_norm_(self, max_norm: float, *, others: Iterable[Tensor] = ()) -> Tensor:
@@ -294,6 +300,8 @@ class Optimizer(torch.optim.Optimizer):
         own = [param.grad for param in unshared if param.grad is not None]
         pushed = model.step.gradients()
         gradients = [*pushed, *own]
+        if model.group is not None:
+            model.group.before_round(Point.CLIP)
         averaged = model.step.averaged_norm()
         if model.group is not None:
             norm = model.group.total_norm(pushed, averaged, own)
@@ -333,6 +341,7 @@ class Optimizer(torch.optim.Optimizer):
 
         With `Job.loader` and `Job.prefetch`, the push continues in the background, and the next
         batch brings the new dense weights. Otherwise the call waits for the update and loads them.
+        On a GPU, the next batch may start before the push (docs/guides/gpus.md#two-steps-are-open).
 
         Args:
             closure: A function that computes the gradients and returns the loss.
@@ -349,6 +358,7 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             NonFiniteError: The loss or a gradient is not finite. Nothing is pushed, and in "sync"
                 mode the other workers skip their steps, unless the batch is from `Job.loader`.
+                On a GPU, it may be the previous step's.
             ClusterTimeoutError: A worker has not come within the job's `round_timeout`.
             ClusterError: This or an earlier push failed.
             UsageError: A schedule counts samples, and such a model needs `samples` for that.
@@ -399,6 +409,7 @@ class Optimizer(torch.optim.Optimizer):
             return bool(found)
         has_overflowed = bool(group.maximum(Point.SCALE, bool(found)))
         if has_overflowed:
+            group.before_round(Point.SCALE)
             _torch_private.note_overflow()
         return has_overflowed
 

@@ -51,8 +51,7 @@ class Variable:
     @property
     def tensor(self) -> Tensor:
         # `Module.to` replaces buffers, so the tensor cannot be kept.
-        tensor: Tensor = getattr(self.module, self.attribute)
-        return tensor
+        return _torch_private.own_tensor(self.module, self.attribute)
 
     @property
     def is_variance(self) -> bool:
@@ -73,7 +72,11 @@ class Variable:
         upload.add(torch.from_numpy(values).view(tensor.shape), tensor.device, tensor.copy_)
         self.written = values
 
-    def _expected(self) -> Floats | None:
+    def takes_as_is(self, values: Floats) -> bool:
+        """Returns whether `write` would only copy these values into the tensor."""
+        return type(self) is Variable and not (self.is_variance and values.min() < 0)
+
+    def expected(self) -> Floats | None:
         """Returns the values that the tensor had after the last write."""
         dtype = self.tensor.dtype
         if self.written is None or dtype == torch.float32:
@@ -81,7 +84,7 @@ class Variable:
         return floats(torch.from_numpy(self.written).to(dtype))
 
     def is_changed(self, current: Floats) -> bool:
-        expected = self._expected()
+        expected = self.expected()
         return expected is not None and not np.array_equal(expected, current)
 
     def is_written(self) -> bool:
@@ -122,14 +125,13 @@ class Variable:
 
     def difference(self, after: Floats) -> Floats | None:
         """Returns the change of a statistic since the last write, if it has a finite one."""
-        before = self._expected()
+        before = self.expected()
         if before is None or np.array_equal(before, after) or not np.isfinite(after).all():
             return None
         return after - before
 
-    def observed(self, after: Floats) -> Floats | None:
+    def observed(self, before: Floats | None, after: Floats) -> Floats | None:
         """Returns the observation with which the servers' average changes as this buffer did."""
-        before = self._expected()
         if before is None or self.momentum is None or np.array_equal(before, after):
             return None
         if not np.isfinite(after).all():
@@ -139,30 +141,47 @@ class Variable:
 
 
 @contextmanager
-def keeping_assignments(snapshots: Mapping[Variable, Tensor]) -> Iterator[None]:
-    """Puts the finite elements that differ from a snapshot back after the block's write.
+def keeping_assignments(
+    buffers: Iterable[Variable], late: Mapping[Variable, Tensor]
+) -> Iterator[None]:
+    """Keeps what the program has set in statistics across the block's write, without a wait.
 
-    This waits for no device. The elements then differ from the write's snapshot, so that the next
-    comparison finds them.
+    Args:
+        buffers: They have a `snapshot`. Their finite elements that differ from it stay. Those then
+            differ from the new snapshot too, so that the next comparison finds them.
+        late: What the last step has been given before it began, or else NaN. The job does not have
+            that yet, so such a buffer stays as the step has left it.
     """
     groups: dict[torch.device, list[Variable]] = defaultdict(list)
-    for buffer, snapshot in snapshots.items():
-        groups[snapshot.device].append(buffer)
-    before = []
-    for buffers in groups.values():
-        values = _joined(buffer.tensor for buffer in buffers)
-        is_assigned = values.ne(_joined(snapshots[buffer] for buffer in buffers))
-        before.append((buffers, values, is_assigned & values.isfinite()))
+    for buffer in buffers:
+        groups[buffer.tensor.device].append(buffer)
+    before = [
+        (group, _torch_private.joined([buffer.tensor for buffer in group]), _snapshots(group))
+        for group in groups.values()
+    ]
     yield
-    for buffers, values, is_kept in before:
-        tensors = [buffer.tensor.data for buffer in buffers]
-        parts = values.where(is_kept, _joined(tensors)).split([own.numel() for own in tensors])
-        for tensor, part in zip(tensors, parts, strict=True):
-            tensor.copy_(part.view(tensor.shape))
+    for group, values, old_snapshots in before:
+        after_step = _torch_private.joined(old_snapshots)
+        shared = _torch_private.joined(_snapshots(group))
+        if any(buffer in late for buffer in group):
+            given = [
+                late[buffer] if buffer in late else torch.full_like(buffer.tensor, torch.nan)
+                for buffer in group
+            ]
+            shared = after_step.where(_torch_private.joined(given).isfinite(), shared)
+            _scatter(shared, _snapshots(group))
+        is_assigned = values.ne(after_step) & values.isfinite()
+        _scatter(values.where(is_assigned, shared), [buffer.tensor.data for buffer in group])
 
 
-def _joined(tensors: Iterable[Tensor]) -> Tensor:
-    return torch.cat([tensor.detach().flatten() for tensor in tensors])
+def _snapshots(buffers: Iterable[Variable]) -> list[Tensor]:
+    return [snapshot for buffer in buffers if (snapshot := buffer.snapshot) is not None]
+
+
+def _scatter(joined: Tensor, targets: list[Tensor]) -> None:
+    parts = joined.split([target.numel() for target in targets])
+    shaped = [part.view(target.shape) for part, target in zip(parts, targets, strict=True)]
+    _torch_private.copy_all(targets, shaped)
 
 
 class OwnedWeight(Variable):
@@ -224,7 +243,7 @@ class OwnedWeight(Variable):
 
     def take_change(self, values: Floats, is_assigned: Floats | None) -> Floats | None:
         """Returns what to push for the tensor's `values`, and assumes that the job gets it."""
-        before = self._expected()
+        before = self.expected()
         if before is None or self.written is None:
             return None
         self._unassigned = self.tensor.detach().clone()
@@ -410,6 +429,11 @@ class ExactBuffer(Variable):
                 "number of entries, or register it with persistent=False"
             )
         return not torch.equal(values, self.shared.to(values.device))
+
+    def encode_if_new(self) -> Tensor:
+        """Returns the parts, or NaN if the values are as they were loaded. It does not wait."""
+        values = self.values()
+        return self.encode().where(values.ne(self.shared.to(values.device)).any(), torch.nan)
 
     def advice(self) -> str:
         """Says how several workers can change the buffer."""
