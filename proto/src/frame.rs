@@ -23,12 +23,10 @@ pub use crate::transport::stream::MAGIC;
 /// Encoded size of a [`Hello`], in bytes.
 pub const HELLO_BYTES: usize = MAGIC.len() + size_of::<u64>() + size_of::<u32>();
 
-/// Number of lanes that a client opens to a job's only server.
+/// Number of lanes that a client opens to a job's only server, unless it asks for more.
 ///
-/// Each lane has one connection for pulls and one for pushes. A shard always uses lane
-/// `shard % LANES`, which keeps its requests in order while two server threads work for one client.
-/// The client uses a single lane if the job has several servers when the session opens, or if the
-/// server reports that it is crowded.
+/// Each lane has one connection for pulls and one for pushes, so several threads of a server can
+/// work for one client.
 pub const LANES: u32 = 2;
 
 /// Flag in [`Hello::session`] that marks a replication connection. The other bits are the sender's
