@@ -62,6 +62,7 @@ def test_replicas_obey_their_channel_whenever_they_start(tmp_path):
             counter = Counter(job)
             counter.push(times=times)
             name = export(job, tmp_path / f"model-{times}")
+        run_psctl("checkpoint", "delete", location, JOB, "--keep=1", "--yes")
         servers = [Follower(tmp_path, location, f"--channel={name}") for name in ("live", "canary")]
         for server in servers:
             stack.callback(server.kill)
@@ -74,8 +75,18 @@ def test_replicas_obey_their_channel_whenever_they_start(tmp_path):
                 server.catch_up()
             return [server.counts()[0] for server in servers]
 
+        def exported(channel):
+            path = tmp_path / channel
+            flags = [f"--from={location}", f"--to={path}", f"--channel={channel}"]
+            has_warned = f"--checkpoint {name}" in run_psctl("export", JOB, *flags).stderr
+            return downpour.load(path).predict(pd.DataFrame({"key": KEYS})).iloc[0, 0], has_warned
+
         assert served() == served("promote", "--dry-run") == [1, 1]
         assert served("promote", "--channel=canary") == [1, 2]
+        assert [exported("live"), exported("canary")] == [(1, True), (2, False)]
+        oldest = f"--checkpoint={listed(location)[0]['checkpoint']}"
+        refusal = run_psctl("checkpoint", "delete", location, JOB, oldest, "--yes", check=False)
+        assert "needed by the channel live" in refusal.stderr
         assert served("promote") == served("pin") == [2, 2]
         counter.push()
         for _ in range(2):

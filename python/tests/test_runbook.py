@@ -170,7 +170,8 @@ class Site(ExitStack):
 @pytest.mark.timeout(1500)
 def test_no_procedure_fails_a_request_or_loses_a_record(tmp_path, broker):
     text = (pages.DOCS / PAGE).read_text().replace("page not tested", "")
-    accept, release, canary, promote, take_back, roll_back, restore, leave = pages.parse(PAGE, text)
+    blocks = pages.parse(PAGE, text)
+    accept, release, canary, promote, take_back, delete, roll_back, restore, leave = blocks
     first, second = (broker.create_topic(name, 3) for name in ("first", "second"))
     with Site(tmp_path, broker) as site:
         site.deploy(features=["item"], activation="Identity", topic=first)
@@ -187,6 +188,7 @@ def test_no_procedure_fails_a_request_or_loses_a_record(tmp_path, broker):
             (canary, False),
             (promote, True),
             (take_back, False),
+            (delete, False),
             (promote, True),
         ]:
             site.run(block)

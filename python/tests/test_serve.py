@@ -125,10 +125,21 @@ def serve(log: Path, *flags: Any) -> Iterator[list[str]]:
         try:
             eventually(lambda: process.poll() is not None or "tls=" in log.read_text())
             assert process.poll() is None, log.read_text()
-            yield re.findall(r"address=(\S+)", log.read_text())
+            addresses = re.findall(r"address=(\S+)", log.read_text())
+            if any(str(flag).startswith("--follow") for flag in flags):
+                eventually(lambda: is_ready(addresses[-1]))
+            yield addresses
         finally:
             process.terminate()
     assert process.returncode == 0, log.read_text()
+
+
+def is_ready(address: str) -> bool:
+    try:
+        call(address, "/v2/health/ready")
+    except OSError:
+        return False
+    return True
 
 
 def call(address: str, path: str, body: bytes | None = None, **headers: str) -> str:

@@ -29,6 +29,7 @@ from clusters import (
     doomed,
     listed,
     new_address,
+    run_psctl,
     wait_until,
 )
 from exactly_once import SCHEMA
@@ -569,6 +570,17 @@ def test_bad_window_is_not_served(tmp_path, folder, remedy):
         train_a_window()
         assert served() == recovered
         batches.close()
+
+        # Only a later checkpoint records that the served one is approved.
+        cluster.leave()
+        job = cluster.job(location, fresh=True)
+        Counter(job).push()
+        job.save()
+        before = served()
+        run_psctl("checkpoint", "delete", location, JOB, "--keep=1", "--yes")
+        follower.kill()
+        follower.start()
+        assert served() == before
 
 
 def test_rust_worker_catches_up_and_scores(cluster, tmp_path, folder):

@@ -648,6 +648,13 @@ async fn finish(
         handle.propose(Body::PlaceReshard(place)).await?;
         return Ok(());
     }
+    if manifest.can_score() {
+        match Box::pin(repository.initialize_live(&manifest.job.name)).await {
+            // A damaged record of an earlier writer must not keep the job from saving.
+            Err(error) if error.is_damage() => warn!(job = %id, %error, "cannot set the channel"),
+            initialized => initialized?,
+        }
+    }
     end(handle, job, String::new()).await?;
     // The checkpoint may have been aborted meanwhile and shards rolled back to the previous one,
     // which must then be kept.

@@ -1,9 +1,10 @@
 //! Channels, which say what the model servers of a job serve (docs/internals/protocol.md 8.12).
 //!
 //! Each change of a channel is a new file beside the job's checkpoints, with a higher revision in
-//! its name. Files are create-only, so only one of two concurrent changes succeeds.
+//! its name. Files are create-only, so only one of two concurrent changes succeeds. A job's
+//! writer sets [`LIVE`] once, and only an operator changes a channel after that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -11,18 +12,17 @@ use serde::{Deserialize, Serialize};
 use crate::history::History;
 use crate::manifest::Manifest;
 use crate::name::CheckpointName;
-use crate::ownership::Ownership;
 use crate::repository::Repository;
 use crate::{Error, Malformed};
 
-/// The default channel. Any other one serves the same until it is set.
+/// The main channel. Any other one serves the same until it is set.
 pub const LIVE: &str = "live";
 
 const PREFIX: &str = "downpour-channel-";
 const NAME_BYTES_MAX: usize = 64;
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// What an operator has chosen to serve.
+/// What a channel serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Choice {
     /// The [life](Manifest::life) of the job whose approved checkpoints are served.
@@ -116,15 +116,104 @@ impl Repository {
         Ok(format!("{}/{PREFIX}{name}.{revision:010}.json", self.job_dir(job)?))
     }
 
-    /// Returns the life that is served while no channel is set. `newest` is the newest ownership.
+    /// Returns the value of the channel `name`, or else that of [`LIVE`]. `None` means that no
+    /// checkpoint is served.
     ///
     /// # Errors
-    /// Fails if the store cannot be read.
-    pub async fn default_life(&self, job: &str, newest: &Ownership) -> Result<String, Error> {
-        match &newest.served_life {
-            Some(life) if self.servable(job, life, |_| true).await?.is_some() => Ok(life.clone()),
-            _ => Ok(newest.life.clone()),
+    /// See [`Repository::channels`].
+    pub async fn choice(&self, job: &str, name: &str) -> Result<Option<Choice>, Error> {
+        let mut channels = self.channels(job).await?;
+        let channel = channels.remove(name).or_else(|| channels.remove(LIVE));
+        Ok(channel.map(|channel| channel.choice))
+    }
+
+    /// Sets [`LIVE`], unless it is set, to the first life with a checkpoint that may be served.
+    ///
+    /// That need not be the caller's life, because an earlier writer may have died after its
+    /// manifest, or the checkpoints may have been copied here without their channels.
+    ///
+    /// # Errors
+    /// Fails if the store does, or if an ownership record is damaged.
+    pub async fn initialize_live(&self, job: &str) -> Result<(), Error> {
+        let files = self.store().list_sizes(&self.job_dir(job)?).await?;
+        if files.keys().any(|file| parse_file(file).is_some_and(|(name, _)| name == LIVE)) {
+            return Ok(());
         }
+        let mut tried = BTreeSet::new();
+        for (_, manifest) in self.list(job).await? {
+            let Ok(Manifest { life, .. }) = manifest else { continue };
+            if tried.insert(life.clone())
+                && self.servable(job, &life, Manifest::can_score).await?.is_some()
+            {
+                let channel = Channel { revision: 1, choice: Choice { life, ..Choice::default() } };
+                return match self.set_channel(job, LIVE, &channel).await {
+                    Err(Error::Exists(_)) => Ok(()),
+                    stored => stored,
+                };
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the checkpoints, without their bases, from which a model server that starts now gets
+    /// its version. Each comes with the name of a channel that needs it.
+    ///
+    /// Retention passes its `life`. It runs after every save, so this then skips the channels of
+    /// other lives and does not look for lost files.
+    pub(crate) async fn needed_by_channels(
+        &self,
+        job: &str,
+        life: Option<&str>,
+    ) -> Result<BTreeMap<CheckpointName, String>, Error> {
+        let mut needed = BTreeMap::new();
+        for (channel, Channel { choice, .. }) in self.channels(job).await? {
+            let names = match choice.pin() {
+                Some(pinned) => vec![pinned],
+                None if life.is_some_and(|life| life != choice.life) => continue,
+                None => self.needed_to_follow(job, &choice.life, life.is_none()).await?,
+            };
+            needed.extend(names.into_iter().map(|name| (name, channel.clone())));
+        }
+        Ok(needed)
+    }
+
+    async fn needed_to_follow(
+        &self,
+        job: &str,
+        life: &str,
+        checks_files: bool,
+    ) -> Result<Vec<CheckpointName>, Error> {
+        let mut history = self.history_of(job, life).await?;
+        let mut needed = Vec::new();
+        while let Some((name, manifest)) = history.next_servable().await? {
+            let Some(manifest) = manifest.ok().filter(|manifest| manifest.life == life) else {
+                continue;
+            };
+            // A server with the network of an export takes the newest one. Others go further back.
+            let can_score = manifest.can_score();
+            if !can_score && !needed.is_empty() {
+                continue;
+            }
+            if checks_files {
+                match self.check_files(&manifest).await {
+                    Err(error) if error.is_damage() => continue,
+                    checked => checked?,
+                }
+            }
+            needed.push(name);
+            needed.extend_from_slice(history.approvers());
+            if can_score {
+                break;
+            }
+        }
+        Ok(needed)
+    }
+
+    async fn history_of<'a>(&'a self, job: &'a str, life: &str) -> Result<History<'a>, Error> {
+        let newest = self.newest_ownership(job).await?;
+        let ownership =
+            self.find_ownership(job, newest, |ownership| ownership.life == life).await?;
+        History::new(self, job, ownership).await
     }
 
     /// Returns the checkpoint that `choice` stands for now, if there is one.
@@ -148,10 +237,7 @@ impl Repository {
         life: &str,
         accept: impl Fn(&Manifest) -> bool,
     ) -> Result<Option<Manifest>, Error> {
-        let newest = self.newest_ownership(job).await?;
-        let ownership =
-            self.find_ownership(job, newest, |ownership| ownership.life == life).await?;
-        let mut history = History::new(self, job, ownership).await?;
+        let mut history = self.history_of(job, life).await?;
         while let Some((_, manifest)) = history.next_servable().await? {
             let found = manifest.ok().filter(|manifest| manifest.life == life && accept(manifest));
             if found.is_some() {

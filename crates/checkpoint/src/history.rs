@@ -26,6 +26,7 @@ pub struct History<'a> {
     has_yielded: bool,
     /// The checkpoint that a manifest has approved. That covers the earlier ones up to a breach.
     approved: Option<CheckpointName>,
+    approvers: Vec<CheckpointName>,
 }
 
 impl<'a> History<'a> {
@@ -53,6 +54,7 @@ impl<'a> History<'a> {
             end: None,
             has_yielded: false,
             approved: None,
+            approvers: Vec::new(),
         })
     }
 
@@ -113,9 +115,16 @@ impl<'a> History<'a> {
             }
             self.approved = manifest.approved();
             if let Some(approved) = &self.approved {
+                self.approvers.push(name.clone());
                 self.names.retain(|name| name <= approved);
             }
         }
+    }
+
+    /// Returns the withheld checkpoints so far whose manifests approve an earlier one. A checkpoint
+    /// cannot record its own approval, so it is served only as long as they exist.
+    pub(crate) fn approvers(&self) -> &[CheckpointName] {
+        &self.approvers
     }
 
     async fn go_to_parent(&mut self, ownership: &Ownership) -> Result<(), Error> {

@@ -98,6 +98,17 @@ pub enum Error {
         /// The checkpoint that is based on it.
         by: String,
     },
+    /// The checkpoint cannot be deleted because model servers need it.
+    #[error(
+        "{object} is needed by the channel {channel}; change that first with `psctl model`, or \
+         delete the files downpour-channel-{channel}.* if no server follows the job any more"
+    )]
+    Served {
+        /// The checkpoint's name.
+        object: String,
+        /// The channel's name.
+        channel: String,
+    },
     /// A reference protects the checkpoint.
     #[error(
         "{object} is in use, as by an export or a state dict; if that has ended, delete {reference}"

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_core::model::spec::{JobSpec, Variable, check_range};
-use downpour_core::protocol::claims::Claims;
+use downpour_core::protocol::claims::{Claim, Claims, Work};
 use downpour_core::protocol::consistency::Consistency;
 use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::protocol::task_queue::{StreamState, TaskQueue};
@@ -34,6 +34,9 @@ pub const BEST_PROPERTY: &str = "best-validation";
 /// The key of the job property that says what the weights mean. A return to the best model keeps
 /// it.
 pub const DESCRIPTION_PROPERTY: &str = "features/0";
+
+/// The key of the job property that names the attachment with the network of a Python model.
+pub const GRAPH_PROPERTY: &str = "graph";
 
 /// The key of the job property that names the session whose process group has newer dense weights
 /// than the servers. No checkpoint has it.
@@ -192,6 +195,22 @@ impl Manifest {
     #[must_use]
     pub fn approved(&self) -> Option<CheckpointName> {
         CheckpointName::new(self.stream()?.quality.approved.as_ref()?.checkpoint.as_str()).ok()
+    }
+
+    /// Returns true if a model server needs nothing but this checkpoint: it has a stored or a
+    /// built-in network, and no warm start or import is unfinished.
+    #[must_use]
+    pub fn can_score(&self) -> bool {
+        let stored = self.properties.get(GRAPH_PROPERTY);
+        let is_stored = stored.is_some_and(|name| AttachmentName::parse(name).is_some());
+        // Only the description of a built-in network has options.
+        let is_built_in = |description: &String| {
+            let parsed = serde_json::from_str::<serde_json::Value>(description);
+            parsed.is_ok_and(|parsed| parsed["options"].is_object())
+        };
+        (is_stored || self.properties.get(DESCRIPTION_PROPERTY).is_some_and(is_built_in))
+            && self.claims.get(&Work::WarmStart).is_none_or(Claim::is_finished)
+            && self.claims.unfinished_imports().next().is_none()
     }
 
     /// Returns the attachments that the properties name.

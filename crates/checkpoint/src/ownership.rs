@@ -36,11 +36,6 @@ pub struct Ownership {
     pub writer: Writer,
     /// The [life](Manifest::life) of that job.
     pub life: String,
-    /// True if this life displaced another one by a restore, and not by a fresh start.
-    pub life_was_restored: bool,
-    /// An earlier life that model servers keep until an operator promotes this one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub served_life: Option<String>,
     /// True if the job started from scratch, so that a resume must not go back to `parent`.
     pub started_fresh: bool,
     /// The lowest time in the names of this epoch's checkpoints. It is after all earlier names, so
@@ -171,22 +166,10 @@ impl Repository {
         };
         let newest_ms = self.names(job).await?.last().and_then(CheckpointName::unix_ms);
         let names_from_ms = newest_ms.map_or(0, |unix_ms| unix_ms + 1);
-        let served_life = match (previous, takeover) {
-            (Some(previous), _) if previous.life == life => previous.served_life.clone(),
-            (Some(previous), Takeover::FreshStart | Takeover::Save) => {
-                Some(Box::pin(self.default_life(job, previous)).await?)
-            }
-            _ => None,
-        };
         let ownership = Ownership {
-            served_life,
             epoch: previous.map_or(1, |previous| previous.epoch + 1),
             writer,
             life: life.into(),
-            life_was_restored: previous.is_some_and(|previous| match previous.life == life {
-                true => previous.life_was_restored,
-                false => matches!(takeover, Takeover::Restore(_)),
-            }),
             started_fresh: *takeover == Takeover::FreshStart,
             names_from_ms: names_from_ms.max(previous.map_or(0, |previous| previous.names_from_ms)),
             parent,

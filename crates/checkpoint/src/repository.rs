@@ -542,11 +542,14 @@ impl Repository {
     /// manifest is removed first, so the checkpoint is never listed without its files.
     ///
     /// # Errors
-    /// Fails if the checkpoint does not exist, another checkpoint is based on it, or the store
-    /// fails.
+    /// Fails if the checkpoint does not exist, a channel, a reader or another checkpoint needs it,
+    /// or the store fails.
     pub async fn delete(&self, job: &str, name: &CheckpointName) -> Result<(), Error> {
         if !self.names(job).await?.contains(name) {
             return Err(Error::Missing(self.store.full_name(&self.checkpoint_dir(job, name)?)));
+        }
+        if let Some(channel) = Box::pin(self.needed_by_channels(job, None)).await?.remove(name) {
+            return Err(Error::Served { object: name.to_string(), channel });
         }
         if let Some(reference) = self.referenced(job).await?.remove(name) {
             return Err(Error::Referenced { object: name.to_string(), reference });
@@ -566,8 +569,8 @@ impl Repository {
     /// best one, and their bases. All others are surplus. Checkpoints after `latest` may still be
     /// aborted, so they are retained in addition to `count`. So are those of other lives than its.
     ///
-    /// Referenced checkpoints stay too. If `latest` is from a stream and `count` is above 1, so do
-    /// some older ones, because bad records are often noticed late.
+    /// Those that a reference or a channel needs stay too. If `latest` is from a stream and `count`
+    /// is above 1, so do some older ones, because bad records are often noticed late.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
@@ -595,7 +598,10 @@ impl Repository {
         // Abandoned checkpoints and those of an unfinished import must not displace a usable one.
         let whole = self.whole_models(job, count).await?;
         let referenced = self.referenced(job).await?;
-        let used = used.iter().chain(&best).chain(&whole).chain(referenced.keys());
+        let life = life.flatten();
+        let served = Box::pin(self.needed_by_channels(job, life.as_deref())).await?;
+        let used = used.iter().chain(&best).chain(&whole);
+        let used = used.chain(referenced.keys()).chain(served.keys());
         let used = used.filter_map(|name| complete.get(name));
         let is_stream = latest.and_then(|latest| complete.get(latest)?.stream()).is_some();
         let older = complete.values().filter(|_| is_stream && count > 1);
@@ -619,7 +625,7 @@ impl Repository {
     }
 
     /// Deletes the checkpoints of all lives that [`Repository::plan_retention`] reports as surplus,
-    /// except the current model, its best and approved checkpoints, and those of the channels.
+    /// except the current model, and its best and approved checkpoints.
     ///
     /// # Errors
     /// Fails if a store operation fails.
@@ -630,10 +636,6 @@ impl Repository {
         used: &[CheckpointName],
     ) -> Result<PruneResult, Error> {
         let mut used = used.to_vec();
-        for channel in self.channels(job).await?.into_values() {
-            let served = self.servable(job, &channel.choice.life, |_| true).await?;
-            used.extend(served.map(|manifest| manifest.checkpoint));
-        }
         match self.latest(job).await {
             Ok(Latest { manifest, .. }) => {
                 used.extend(manifest.best());
@@ -654,8 +656,8 @@ impl Repository {
         Ok(PruneResult { kept, deleted })
     }
 
-    /// Deletes the given checkpoints, complete or not, except those that other checkpoints are
-    /// based on. Returns each skipped checkpoint with one of its dependents.
+    /// Deletes the given checkpoints, complete or not, except those that are pinned or
+    /// that other checkpoints are based on. Returns each of the latter with one of its dependents.
     ///
     /// # Errors
     /// Fails if a store operation fails.
@@ -667,7 +669,16 @@ impl Repository {
         if names.is_empty() {
             return Ok(Vec::new());
         }
-        for name in names {
+        // An operator may have pinned one since it was chosen, and a marker would hide it. A
+        // damaged channel fails the deletion below, but an aborted checkpoint must be marked first.
+        let channels = match self.channels(job).await {
+            Err(error) if error.is_damage() => BTreeMap::new(),
+            channels => channels?,
+        };
+        let pinned = Vec::from_iter(channels.values().filter_map(|channel| channel.choice.pin()));
+        let mut names = names.to_vec();
+        names.retain(|name| !pinned.contains(name));
+        for name in &names {
             self.mark(job, name).await?;
         }
         // List only after marking. The writer of an incremental checkpoint checks for markers after
@@ -676,7 +687,7 @@ impl Repository {
         // A later sweep erases a checkpoint that a reader has protected just before its marker.
         let referenced = self.referenced(job).await?;
         let mut needed = Vec::new();
-        for name in names {
+        for name in &names {
             if referenced.contains_key(name) {
                 continue;
             }

@@ -16,7 +16,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use downpour_checkpoint::manifest::{
-    BEST_PROPERTY, DENSE_HOLDER_PROPERTY, DESCRIPTION_PROPERTY, Manifest,
+    BEST_PROPERTY, DENSE_HOLDER_PROPERTY, DESCRIPTION_PROPERTY, GRAPH_PROPERTY, Manifest,
 };
 use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::attachment::AttachmentName;
@@ -36,7 +36,7 @@ pub static DESCRIPTION: Property<ModelSpec> = Property::json(DESCRIPTION_PROPERT
 /// fits the weights. A job that has merely never stored one lets a model server keep the network of
 /// its export.
 pub static GRAPH: Attached<Graph> = Attached {
-    key: "graph",
+    key: GRAPH_PROPERTY,
     decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
     encode: |graph| serde_json::to_vec(graph).expect("a graph serializes to JSON"),
 };

@@ -1,6 +1,6 @@
 //! Turns the checkpoints of a running job into new versions of a model.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,7 +11,6 @@ use downpour_checkpoint::history::History;
 use downpour_checkpoint::layout::Scope;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
-use downpour_checkpoint::ownership::Ownership;
 use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Location, Store};
@@ -31,7 +30,7 @@ use crate::{Error, Predictor, Result, blocking};
 /// Follows a [channel](downpour_checkpoint::channel) of one job: its pinned checkpoint, or else the
 /// last save or restore of its life that no quality limit withholds.
 ///
-/// While no channel is set, a fresh start of the job does not replace the trained model.
+/// While no channel is set, it follows nothing, and only an export is served.
 ///
 /// The changes since the current version are applied on top of it, and all other rows are shared.
 /// A checkpoint whose changes are unknown is exported to a temporary directory, and so is a full
@@ -47,8 +46,8 @@ pub struct Follower {
     is_confirmed: bool,
     /// Whether `current` comes from a pin, and so may be withheld or abandoned.
     was_pinned: bool,
-    /// The life and the version of the export that the follower began with.
-    origin: Option<(String, CheckpointName)>,
+    /// Why the job's new checkpoints are not served, as it was last logged.
+    warning: Option<&'static str>,
     scratch: PathBuf,
     /// `None` until the location exists.
     repository: Option<Repository>,
@@ -80,14 +79,13 @@ impl Follower {
             choice: None,
             is_confirmed: false,
             was_pinned: false,
-            origin: None,
+            warning: None,
             scratch: scratch_dir.into(),
             repository: None,
             current: base,
             manifest: None,
             refused: BTreeSet::new(),
         };
-        follower.origin = follower.life().map(str::to_owned).zip(follower.version());
         match follower.repository() {
             Ok(repository) => follower.repository = Some(repository),
             Err(Error::Checkpoint(CheckpointError::Missing(_))) => {}
@@ -124,12 +122,10 @@ impl Follower {
     /// # Errors
     /// Fails if the location exists and cannot be read.
     pub async fn read_channel(&mut self) -> Result<()> {
-        let mut channels = match self.repository() {
-            Err(Error::Checkpoint(CheckpointError::Missing(_))) => BTreeMap::new(),
-            repository => repository?.channels(&self.job).await?,
+        let choice = match self.repository() {
+            Err(Error::Checkpoint(CheckpointError::Missing(_))) => None,
+            repository => repository?.choice(&self.job, &self.channel).await?,
         };
-        let channel = channels.remove(&self.channel).or_else(|| channels.remove(LIVE));
-        let choice = channel.map(|channel| channel.choice);
         if choice != self.choice {
             self.refused.clear();
         }
@@ -141,13 +137,21 @@ impl Follower {
     /// Moves to the checkpoint of the channel. Returns `None` if that is the current version.
     ///
     /// # Errors
-    /// Fails if the location cannot be read, or if the job has started fresh and has no channel.
+    /// Fails if the location cannot be read, or has no checkpoint of the channel's model.
     /// Also fails if the checkpoint is damaged or has no network, and later calls then skip it. The
     /// current version stays after any error.
     pub async fn poll(&mut self) -> Result<Option<Arc<Predictor>>> {
         self.read_channel().await?;
         let repository = self.repository()?;
-        let moved = match self.choice.as_ref().and_then(Choice::pin) {
+        let Some(choice) = self.choice.clone() else {
+            let mut history = History::new(&repository, &self.job, None).await?;
+            let has_checkpoints = history.next().await?.is_some();
+            self.warn_once(has_checkpoints.then_some(
+                "it has no channel yet, which the first approved checkpoint with a network sets",
+            ));
+            return Ok(None);
+        };
+        let moved = match choice.pin() {
             Some(name) if self.refused.contains(&name) => {
                 let problem = "it is pinned, but cannot be served; pin another one";
                 return Err(Error::model(format!("checkpoint {name}"), problem));
@@ -157,66 +161,57 @@ impl Follower {
                 let manifest = repository.manifest(&self.job, &name).await?;
                 Some(Box::pin(self.try_move(&repository, name, Ok(manifest))).await?)
             }
-            None => Box::pin(self.follow(&repository)).await?,
+            None => Box::pin(self.follow(&repository, &choice.life)).await?,
         };
         self.was_pinned = self.is_pinned();
-        self.is_confirmed |= self.life() == self.choice.as_ref().map(|choice| &*choice.life);
+        self.is_confirmed |= self.life() == Some(choice.life.as_str());
         Ok(moved)
     }
 
-    /// Returns the life to follow, unless the location has no ownership.
-    async fn wanted_life(
-        &self,
-        repository: &Repository,
-        newest: Option<&Ownership>,
-    ) -> Result<Option<String>> {
-        Ok(match (&self.choice, &self.origin, newest) {
-            (Some(choice), ..) => Some(choice.life.clone()),
-            (None, Some((life, version)), _) => {
-                let may_follow = |ownership: &Ownership| {
-                    ownership.life == *life
-                        || (ownership.life_was_restored && ownership.starts_after(version))
-                };
-                let ownership =
-                    repository.find_ownership(&self.job, newest.cloned(), may_follow).await?;
-                Some(ownership.map_or_else(|| life.clone(), |ownership| ownership.life))
-            }
-            (None, None, Some(newest)) => Some(repository.default_life(&self.job, newest).await?),
-            (None, None, None) => None,
-        })
+    /// Logs why the job's new checkpoints are not served, unless that is known.
+    fn warn_once(&mut self, cause: Option<&'static str>) {
+        if let Some(cause) = cause.filter(|&cause| self.warning != Some(cause)) {
+            let Self { uri, job, channel, .. } = &*self;
+            tracing::warn!(
+                "the new checkpoints of job {job:?} are not served, because {cause}; to serve \
+                 them, run `psctl model promote {uri} {job} --channel {channel}`"
+            );
+        }
+        self.warning = cause;
     }
 
-    async fn follow(&mut self, repository: &Repository) -> Result<Option<Arc<Predictor>>> {
+    async fn follow(
+        &mut self,
+        repository: &Repository,
+        life: &str,
+    ) -> Result<Option<Arc<Predictor>>> {
         let job = self.job.clone();
         let newest = repository.newest_ownership(&job).await?;
-        let life = self.wanted_life(repository, newest.as_ref()).await?;
-        let is_wanted = |other: &str| life.as_ref().is_none_or(|life| life == other);
-        let ownership = repository
-            .find_ownership(&job, newest.clone(), |ownership| is_wanted(&ownership.life))
-            .await?;
-        let mut has_other_life = ownership != newest;
-        let goes_on = self.life().is_some_and(is_wanted) && !self.was_pinned && !self.is_damaged();
+        let has_other_life = newest.as_ref().is_some_and(|newest| newest.life != life);
+        self.warn_once(has_other_life.then_some("it has started fresh or restored another model"));
+        let ownership =
+            repository.find_ownership(&job, newest, |ownership| ownership.life == life).await?;
+        let has_life = self.life() == Some(life);
+        let goes_on = has_life && !self.was_pinned && !self.is_damaged();
         let known = self.version().filter(|_| goes_on);
         let mut history = History::new(repository, &job, ownership).await?.since(known);
         while let Some((name, manifest)) = history.next_servable().await? {
-            if manifest.as_ref().is_ok_and(|manifest| !is_wanted(&manifest.life)) {
-                has_other_life = true;
-            } else if self.has(&name) {
+            if manifest.as_ref().is_ok_and(|manifest| manifest.life != life) {
+                continue;
+            }
+            if self.has(&name) {
                 break;
-            } else if !self.refused.contains(&name) {
+            }
+            if !self.refused.contains(&name) {
                 return self
                     .try_move(repository, name, manifest.map_err(Into::into))
                     .await
                     .map(Some);
             }
         }
-        if has_other_life && self.choice.is_none() {
-            let problem = format!(
-                "it has started fresh, so its new checkpoints belong to another model; once that \
-                 is trained, run `psctl model promote {} {job}`",
-                self.uri
-            );
-            return Err(Error::model(format!("job {job:?}"), problem));
+        if !has_life && self.refused.is_empty() {
+            let problem = "its model has no approved checkpoint; choose another with `psctl model`";
+            return Err(Error::model(format!("channel {} of job {job:?}", self.channel), problem));
         }
         Ok(None)
     }

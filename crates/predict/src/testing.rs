@@ -73,7 +73,8 @@ pub struct TinyJob {
 
 impl TinyJob {
     /// Sets the channel `live` to a checkpoint, or with `None` to the newest one.
-    pub async fn pin(&self, revision: u64, version: Option<&str>) {
+    pub async fn pin(&self, version: Option<&str>) {
+        let revision = self.repository.channels(JOB).await.expect("a listing")[LIVE].revision + 1;
         let life = self.repository.latest(JOB).await.expect("a checkpoint").manifest.life;
         let choice = Choice { life, pinned: version.map(Into::into), previous_life: None };
         let channel = Channel { revision, choice };
@@ -133,6 +134,7 @@ impl TinyJob {
             consistency: Default::default(),
         };
         self.repository.create_manifest(&manifest).await.expect("the manifest is written");
+        Box::pin(self.repository.initialize_live(JOB)).await.expect("the channel is set");
         self.latest.insert(manifest).checkpoint.to_string()
     }
 

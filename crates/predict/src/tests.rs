@@ -272,9 +272,9 @@ async fn follower_scores_like_a_fresh_export() {
             }
         }
         assert_eq!(scores(&base), before);
-        fixture.job.pin(1, Some(base.version())).await;
+        fixture.job.pin(Some(base.version())).await;
         assert_eq!(scores(&follower.poll().await.unwrap().unwrap()), before);
-        fixture.job.pin(2, Some("absent")).await;
+        fixture.job.pin(Some("absent")).await;
         assert!(follower.poll().await.unwrap_err().to_string().contains("absent"));
     }
 }

@@ -260,6 +260,6 @@ def _store(worker: Worker, network: str) -> None:
         worker.session.native.withdraw_graph()
         _log.warning(
             "the network is not stored with the job, because %s; only job.export can export the "
-            "model, and `downpour-serve --follow` needs --model",
+            "model, and `downpour-serve --follow` needs --model and `psctl model promote`",
             error,
         )

@@ -1,8 +1,9 @@
 //! Tests of ownership records, and of the current model that follows from them.
 
 use downpour_checkpoint::Error;
+use downpour_checkpoint::channel::{Channel, Choice, LIVE};
 use downpour_checkpoint::history::History;
-use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::manifest::{DESCRIPTION_PROPERTY, Manifest};
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
 use downpour_checkpoint::ownership::{Ownership, Takeover, Writer};
 use downpour_checkpoint::repository::Repository;
@@ -40,6 +41,22 @@ impl Location {
                 Manifest { life: ownership.life.clone(), writer_epoch: ownership.epoch, ..saved };
             self.overwrite(number, &saved.to_json());
         }
+    }
+
+    /// Saves checkpoints of a built-in model, and sets `live` as a coordinator does.
+    async fn save_with_network(&self, ownership: &Ownership, numbers: &[u64]) {
+        for &number in numbers {
+            self.save(ownership, &[number]).await;
+            let mut saved = self.repository.manifest(JOB, &name(number)).await.unwrap();
+            let description = r#"{"encoding":2,"model":"deepfm","options":{}}"#;
+            saved.properties.insert(DESCRIPTION_PROPERTY.into(), description.into());
+            self.overwrite(number, &saved.to_json());
+            self.repository.initialize_live(JOB).await.unwrap();
+        }
+    }
+
+    async fn live(&self) -> Option<String> {
+        self.repository.choice(JOB, LIVE).await.unwrap().map(|choice| choice.life)
     }
 
     fn overwrite(&self, number: u64, manifest: &[u8]) {
@@ -130,4 +147,51 @@ async fn resume_ignores_checkpoints_only_after_a_fresh_start() {
     assert!(resume().await.unwrap_err().to_string().contains("choose one"));
     location.ownership("c", Takeover::FreshStart).await;
     assert!(matches!(resume().await, Err(Error::Missing(_))));
+}
+
+#[tokio::test]
+async fn first_checkpoint_that_can_score_sets_live_for_good() {
+    let location = Location::new();
+    let unexported = location.ownership("a", Takeover::FreshStart).await;
+    location.save(&unexported, &[1]).await;
+    location.repository.initialize_live(JOB).await.unwrap();
+    assert_eq!(location.live().await, None);
+    for (life, number) in [("b", 2), ("c", 3)] {
+        let ownership = location.ownership(life, Takeover::FreshStart).await;
+        location.save_with_network(&ownership, &[number]).await;
+        assert_eq!(location.live().await.as_deref(), Some("b"));
+    }
+    let file = location.directory.path().join(JOB).join("downpour-channel-live.0000000001.json");
+    std::fs::remove_file(file).unwrap();
+    location.repository.initialize_live(JOB).await.unwrap();
+    assert_eq!(location.live().await.as_deref(), Some("b"), "a lost file releases nothing");
+}
+
+#[tokio::test]
+async fn deletion_spares_what_a_starting_server_needs() {
+    let location = Location::new();
+    let repository = &location.repository;
+    let old = location.ownership("a", Takeover::FreshStart).await;
+    location.save_with_network(&old, &[1, 2]).await;
+    location.save(&old, &[3, 4]).await;
+    let plan = repository.plan_retention(JOB, 1, &[], Some(&name(4))).await.unwrap();
+    assert_eq!(plan.kept, [2, 4].map(name), "2 is the last one with a network");
+    let new = location.ownership("b", Takeover::FreshStart).await;
+    location.save_with_network(&new, &[5, 6]).await;
+    assert_eq!(repository.prune(JOB, 1, &[]).await.unwrap().kept, [2, 4, 6].map(name));
+    let refused = repository.delete(JOB, &name(2)).await;
+    assert!(matches!(refused, Err(Error::Served { .. })), "{refused:?}");
+}
+
+#[tokio::test]
+async fn pin_stops_a_deletion_that_was_planned_before_it() {
+    let location = Location::new();
+    let repository = &location.repository;
+    let ownership = location.ownership("a", Takeover::FreshStart).await;
+    location.save_with_network(&ownership, &[1, 2]).await;
+    let pinned = Some(name(1).to_string());
+    let choice = Choice { life: "a".into(), pinned, previous_life: None };
+    repository.set_channel(JOB, "canary", &Channel { revision: 1, choice }).await.unwrap();
+    repository.delete_all(JOB, &[name(1)]).await.unwrap();
+    repository.manifest(JOB, &name(1)).await.unwrap();
 }

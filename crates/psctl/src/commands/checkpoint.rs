@@ -131,6 +131,39 @@ pub(super) async fn find_approved(
     Ok((repository, manifest))
 }
 
+/// Finds the checkpoint that `channel` serves. A job without any channel, such as one that has no
+/// network, gets that of [`find_approved`].
+pub(super) async fn find_served(
+    location: &Location,
+    job: &str,
+    channel: &str,
+) -> anyhow::Result<(Repository, Manifest)> {
+    let repository = open(location).await?;
+    let Some(choice) = repository.choice(job, channel).await? else {
+        return Box::pin(find_approved(location, job, None)).await;
+    };
+    let current = repository.latest(job).await.ok().map(|latest| latest.manifest);
+    let is_current = current.as_ref().is_some_and(|current| current.life == choice.life);
+    if is_current && choice.pinned.is_none() {
+        return Box::pin(find_approved(location, job, None)).await;
+    }
+    let served = Box::pin(repository.served(job, &choice)).await?.with_context(|| {
+        format!(
+            "channel {channel} serves no checkpoint; run `psctl model promote`, or pass \
+             --checkpoint"
+        )
+    })?;
+    let newer = current.map(|current| current.checkpoint);
+    if let Some(current) = newer.filter(|current| *current != served.checkpoint) {
+        print_status!(
+            "warning: using checkpoint {}, which the channel {channel} serves, and not the job's \
+             current model; for that, run `psctl model promote` or pass --checkpoint {current}",
+            served.checkpoint
+        );
+    }
+    Ok((repository, served))
+}
+
 /// Saves an operator's change in the job's location, and returns the checkpoint's name.
 pub(super) async fn save_change(
     coordinators: &Coordinators,

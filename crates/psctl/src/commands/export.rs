@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use downpour_checkpoint::channel::{self, LIVE};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Location;
@@ -14,7 +15,7 @@ use downpour_predict::{RowType, Unseen};
 use futures::FutureExt as _;
 use indicatif::HumanBytes;
 
-use super::checkpoint::find_approved;
+use super::checkpoint::{find_approved, find_served};
 use super::job;
 use crate::cli::{Connection, Exit};
 use crate::output::{self, Format, count};
@@ -43,9 +44,13 @@ pub(crate) struct Args {
     #[arg(long, value_name = "LOCATION", required_unless_present_any = ["take", "assist"])]
     from: Option<Location>,
     /// Checkpoint to export, or `best` for the one with the best validation score [default: the
-    /// latest one that no quality limit withholds]
+    /// one that --channel serves]
     #[arg(long, value_name = "NAME", conflicts_with = "take")]
     checkpoint: Option<String>,
+    /// The channel whose version is exported; see `psctl model`
+    #[arg(long, value_name = "NAME", default_value = LIVE, value_parser = channel::parse_name)]
+    #[arg(conflicts_with_all = ["checkpoint", "take", "assist"])]
+    channel: String,
     /// Create a new checkpoint and export it. It is written to --from, or by default to the
     /// location of the job's scheduled checkpoints
     #[arg(long)]
@@ -164,7 +169,10 @@ async fn prepare(
         Some(from) if !args.take => (from.clone(), args.checkpoint.clone()),
         _ => take(args, bar).await?,
     };
-    let (repository, manifest) = find_approved(&from, &args.job, checkpoint.as_deref()).await?;
+    let (repository, manifest) = match checkpoint.as_deref() {
+        None => Box::pin(find_served(&from, &args.job, &args.channel)).await?,
+        name => Box::pin(find_approved(&from, &args.job, name)).await?,
+    };
     Ok((exporter, repository, manifest))
 }
 

@@ -17,6 +17,9 @@ use super::checkpoint::find;
 use crate::cli::{Confirm, unix_ms};
 use crate::output::{self, Format, Row};
 
+const NOT_SET: &str = "the job has no channel yet, so no checkpoint is served; the first approved \
+    checkpoint with a network sets `live`, and so does `psctl model promote`";
+
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
     /// Show the version that each channel serves
@@ -24,8 +27,9 @@ pub(crate) enum Command {
 Examples:
   psctl model status s3://models/ctr ctr
 
-A model server with --follow obeys one channel, by default `live`. A channel that was never set \
-serves what `live` does.")]
+A model server with --follow obeys one channel, by default `live`. The first checkpoint that may \
+be served sets `live`, and after that only `psctl model` changes it. Another channel serves what \
+`live` does until it is set.")]
     Status(Place),
     /// Serve the job's current model, and each of its checkpoints once it is approved
     #[command(after_help = "\
@@ -33,7 +37,8 @@ Examples:
   psctl model promote s3://models/ctr ctr --channel canary
   psctl model promote s3://models/ctr ctr
 
-Run this to release a model that has started fresh, or to end a pin.")]
+Run this to release a model that has started fresh or was restored in place of another, or to \
+end a pin.")]
     Promote(Target),
     /// Serve one checkpoint, and keep it from retention
     #[command(after_help = "\
@@ -118,7 +123,6 @@ struct Channels {
     repository: Repository,
     job: String,
     current_life: String,
-    /// It always has `live`, with revision 0 if that is not set.
     all: BTreeMap<String, Channel>,
 }
 
@@ -143,9 +147,9 @@ impl Command {
     /// Returns the checkpoint that the channel serves after this command.
     async fn choose(&self, channels: &Channels, target: &Target) -> anyhow::Result<Manifest> {
         let Channels { repository, job, current_life, .. } = channels;
-        let choice = channels.choice(&target.channel);
+        let choice = || channels.choice(&target.channel).context(NOT_SET);
         let served = async || {
-            repository.served(job, choice).await?.context("the channel serves no checkpoint yet")
+            repository.served(job, choice()?).await?.context("the channel serves no checkpoint")
         };
         match self {
             Self::Status(_) | Self::Pin { checkpoint: None, .. } => served().await,
@@ -157,6 +161,7 @@ impl Command {
                  that, or run `psctl checkpoint accept`",
             ),
             Self::Rollback { before, release, .. } => {
+                let choice = choice()?;
                 let (life, end) = if *release {
                     let life = choice.previous_life.as_ref();
                     (life.context("the channel has no earlier model; omit --release")?, None)
@@ -180,22 +185,12 @@ impl Channels {
     async fn read(Place { location, job }: &Place) -> anyhow::Result<Self> {
         let (repository, latest) = Box::pin(find(location, job, None)).await?;
         let current_life = latest.manifest.life;
-        let mut all = repository.channels(job).await?;
-        if !all.contains_key(LIVE) {
-            let life = match repository.newest_ownership(job).await? {
-                Some(newest) => repository.default_life(job, &newest).await?,
-                None => current_life.clone(),
-            };
-            all.insert(
-                LIVE.into(),
-                Channel { revision: 0, choice: Choice { life, ..Choice::default() } },
-            );
-        }
+        let all = repository.channels(job).await?;
         Ok(Self { repository, job: job.clone(), current_life, all })
     }
 
-    fn choice(&self, name: &str) -> &Choice {
-        &self.all.get(name).unwrap_or_else(|| &self.all[LIVE]).choice
+    fn choice(&self, name: &str) -> Option<&Choice> {
+        self.all.get(name).or_else(|| self.all.get(LIVE)).map(|channel| &channel.choice)
     }
 
     fn status(&self, name: &str, choice: &Choice, served: Option<Manifest>) -> Status {
@@ -209,6 +204,7 @@ impl Channels {
     }
 
     async fn list(&self) -> anyhow::Result<Vec<Status>> {
+        ensure!(!self.all.is_empty(), NOT_SET);
         let mut rows = Vec::new();
         for (name, Channel { choice, .. }) in &self.all {
             rows.push(self.status(name, choice, self.repository.served(&self.job, choice).await?));
@@ -225,7 +221,7 @@ impl Channels {
         let name = &target.channel;
         let before = self.choice(name);
         self.check(&manifest, before).await?;
-        let replaced = Some(&before.life).filter(|life| **life != manifest.life);
+        let replaced = before.map(|before| &before.life).filter(|life| **life != manifest.life);
         let is_pinned = !matches!(command, Command::Promote(_));
         // A repeated rollback must not bring the bad release back.
         let is_taken_back = matches!(command, Command::Rollback { release: true, .. });
@@ -233,7 +229,7 @@ impl Channels {
             life: manifest.life.clone(),
             pinned: is_pinned.then(|| manifest.checkpoint.to_string()),
             previous_life: replaced
-                .or(before.previous_life.as_ref())
+                .or_else(|| before?.previous_life.as_ref())
                 .filter(|_| !is_taken_back)
                 .cloned(),
         };
@@ -252,11 +248,12 @@ impl Channels {
     }
 
     /// Fails if servers could not load `manifest`, and says how its inputs differ from `before`.
-    async fn check(&self, manifest: &Manifest, before: &Choice) -> anyhow::Result<()> {
+    async fn check(&self, manifest: &Manifest, before: Option<&Choice>) -> anyhow::Result<()> {
         let Self { repository, job, .. } = self;
         let object = format!("checkpoint {}", manifest.checkpoint);
         require_finished(&object, &manifest.claims)?;
         repository.check_files(manifest).await?;
+        let Some(before) = before else { return Ok(()) };
         // A damaged version must not keep an operator from leaving it.
         let Ok(Some(served)) = repository.served(job, before).await else { return Ok(()) };
         // Servers may have the network from an export.

@@ -59,19 +59,19 @@ async fn versions_can_be_pinned_and_damage_is_refused() {
     job.export(&directory.path().join("model"), Default::default()).await.unwrap();
     let second = job.save(&[("user", "ada", 2.0)], 0.1, true).await;
     let third = job.save(&[("user", "ada", 3.0)], 0.1, true).await;
-    job.pin(1, Some(&second)).await;
+    job.pin(Some(&second)).await;
     let flags = format!("--model=model --follow={} --poll-ms=10", job.uri());
     let server = Server::start_in(directory, &flags);
     score(&server, &second, "ada").assert_logits(&[2.]);
     // The export was never in service.
     assert!(!server.log().contains(&first));
-    job.pin(2, Some(&first)).await;
+    job.pin(Some(&first)).await;
     score(&server, &first, "ada").assert_logits(&[1.]);
-    job.pin(3, None).await;
+    job.pin(None).await;
     score(&server, &third, "ada").assert_logits(&[3.]);
 
     server.wait_for("following", 1.0);
-    job.pin(4, Some(&third)).await;
+    job.pin(Some(&third)).await;
     server.wait_for("following", 0.0);
     let damaged = job.save(&[("user", "ada", 4.0)], 0.1, true).await;
     let files = server.path().join("checkpoints/tiny").join(&damaged).read_dir().unwrap();
@@ -82,7 +82,7 @@ async fn versions_can_be_pinned_and_damage_is_refused() {
     let mut bytes = std::fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    job.pin(5, None).await;
+    job.pin(None).await;
     server.wait_for("following", 1.0);
     assert_eq!(server.metric("follow_errors_total"), Some(1.0));
     assert!(server.log().contains(&damaged));

@@ -15,9 +15,11 @@ Examples:
   psctl checkpoint delete s3://models/ctr ctr --checkpoint 20261122T201500-123-0badcafe --yes
   psctl checkpoint delete s3://models/ctr ctr --keep 3 --yes
 
-A checkpoint cannot be deleted while an incremental checkpoint depends on it.
+A checkpoint cannot be deleted while an incremental checkpoint depends on it, or while a channel \
+serves it (see `psctl model status`).
 
-Unlike a job's own retention, --keep also deletes the checkpoints from before a fresh start. It never deletes the current one.")]
+Unlike a job's own retention, --keep also deletes the checkpoints from before a fresh start. It \
+never deletes the current one, or what a channel serves.")]
 pub(crate) struct Args {
     /// Checkpoint location: a directory or {s3,gs,az}://bucket/prefix
     #[arg(value_name = "LOCATION")]
