@@ -9,6 +9,7 @@ import itertools
 import json
 import logging
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -160,9 +161,10 @@ class Lifecycle(RuleBasedStateMachine):
         self.current = {}
         #: The locations whose files may have changed since they were last restored and exported.
         self.unchecked = set()
-        self.served = None
-        #: The state of the channel `live`: "unset", "following" or "pinned".
-        self.channel = "unset"
+        #: The model that the channel `live` of each location serves.
+        self.served = {}
+        #: Whether that channel of the job's own location is pinned.
+        self.is_pinned = False
         #: Each state dict that was taken, with its model.
         self.state_dicts = []
         #: The keys of each file in the folder that the job reads as a stream.
@@ -219,9 +221,9 @@ class Lifecycle(RuleBasedStateMachine):
         self.current[location] = name
         self.unchecked.add(location)
         self.recoverable = self.live
-        is_followed = self.served is None or self.served.life == self.live.life
-        if location == "own" and is_followed and self.channel != "pinned":
-            self.served = self.live
+        is_followed = self.served.get(location, self.live).life == self.live.life
+        if is_followed and not (location == "own" and self.is_pinned):
+            self.served[location] = self.live
 
     def change(self, rows):
         self.live = replace(self.live, rows=self.live.rows | rows)
@@ -488,19 +490,59 @@ class Lifecycle(RuleBasedStateMachine):
     @rule()
     def promote(self):
         run_psctl("model", "promote", self.own, JOB)
-        self.channel = "following"
-        self.served = self.model_in("own")
+        self.is_pinned = False
+        self.served["own"] = self.model_in("own")
+        self.unchecked.add("own")
 
     @rule(command=st.sampled_from(["pin", "rollback"]))
     def hold_a_version(self, command):
         if command == "rollback":
             self.train_and_save("own", full=False)
             self.promote()
-            earlier = self.served
+            earlier = self.served["own"]
             self.train_and_save("own", full=False)
-            self.served = earlier
+            self.served["own"] = earlier
         run_psctl("model", command, self.own, JOB)
-        self.channel = "pinned"
+        self.is_pinned = True
+
+    @rule(location=locations, keep=st.integers(1, 2))
+    def delete_old_checkpoints(self, location, keep):
+        location = location if self.saved[location] else "own"
+        assert self.delete(location, f"--keep={keep}").returncode == 0
+
+    @rule(location=locations, age=st.integers(0, 5))
+    def delete_a_checkpoint(self, location, age):
+        location = location if self.saved[location] else "own"
+        status = run_psctl("model", "status", self.root / location, JOB, "-o", "json")
+        [live] = json.loads(status.stdout)
+        refusal = self.delete(location, f"--checkpoint={live['version']}")
+        assert "needed by the channel live" in refusal.stderr
+        # Without the current checkpoint, the oracle would not know what a resume gets.
+        others = [name for name in self.saved[location] if name != self.current[location]]
+        if others:
+            result = self.delete(location, f"--checkpoint={others[-1 - age % len(others)]}")
+            assert result.returncode == 0 or re.search("needed by|in use|not found", result.stderr)
+
+    def delete(self, location, flag):
+        """Runs `psctl checkpoint delete`, and returns its result."""
+        command = ["checkpoint", "delete", self.root / location, JOB, flag, "--yes", "-o", "json"]
+        result = run_psctl(*command, check=False)
+        if result.returncode == 0:
+            kept = {*self.retained(location), self.current[location]}
+            kept -= set(json.loads(result.stdout))
+            saved = self.saved[location]
+            self.saved[location] = {name: saved[name] for name in saved if name in kept}
+            self.unchecked.add(location)
+            # A running server would hide the loss of its version.
+            self.kill_follower()
+        return result
+
+    def retained(self, location):
+        """Returns the last two checkpoints of every life, which retention must have kept."""
+        by_life = {}
+        for name, model in self.saved[location].items():
+            by_life.setdefault(model.life, []).append(name)
+        return [name for names in by_life.values() for name in names[-2:]]
 
     def interrupt(self, batches, fault):
         """Makes the job train the first step of a task again."""
@@ -585,17 +627,10 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(location=locations, age=st.integers(0, 5))
     def restore(self, location, age):
         location = location if self.saved[location] else "own"
-        by_life = {}
-        for name, model in self.saved[location].items():
-            by_life.setdefault(model.life, []).append(name)
-        # Retention must have kept the last two checkpoints of every life.
-        kept = [name for names in by_life.values() for name in names[-2:]]
+        kept = self.retained(location)
         name = kept[-1 - age % len(kept)]
         self.cluster.restore(self.root / location, name)
         self.live = self.saved[location][name]
-        is_other_life = self.live.life != self.model_in("own").life
-        if location == "own" and is_other_life and self.channel == "unset":
-            self.served = self.live
         self.record(location, name)
         self.join()
         if location != "own":
@@ -689,7 +724,7 @@ class Lifecycle(RuleBasedStateMachine):
     def check_follower(self):
         wait_until(self.follower.counts)
         self.follower.catch_up()
-        assert self.follower.counts() == self.served.scores()
+        assert self.follower.counts() == self.served["own"].scores()
         assert len(list(self.follower.scratch.iterdir())) == 1
 
     def check_files(self, location):
@@ -702,8 +737,13 @@ class Lifecycle(RuleBasedStateMachine):
             if self.kind is OwningCounter:
                 assert owned(restored) == (expected.seen, expected.mark)
             assert restored.signature.ids.get("item") == expected.item_id
+        self.check_export(location, self.served[location])
+        if expected != self.served[location]:
+            self.check_export(location, expected, f"--checkpoint={self.current[location]}")
+
+    def check_export(self, location, expected, *flags):
         path = self.root / "checked"
-        run_psctl("export", JOB, "--from", self.root / location, "--to", path)
+        run_psctl("export", JOB, "--from", self.root / location, "--to", path, *flags)
         assert scores(path) == expected.scores()
         shutil.rmtree(path)
 
