@@ -26,6 +26,7 @@ pub(crate) struct Events {
     #[serde(rename = "set_backs")]
     pub(crate) rollbacks: u64,
     pub(crate) records: u64,
+    pub(crate) skipped_records: u64,
     pub(crate) pushes_acked: u64,
 }
 
@@ -38,6 +39,7 @@ impl fmt::Display for Events {
         writeln!(f, "moves: {}", self.moves)?;
         writeln!(f, "rollbacks: {}", self.rollbacks)?;
         writeln!(f, "records: {}", self.records)?;
+        writeln!(f, "skipped records: {}", self.skipped_records)?;
         writeln!(f, "acknowledged pushes: {}", self.pushes_acked)
     }
 }
@@ -136,6 +138,7 @@ impl Report {
             (too_rare(with.in_sync_changes), "in-sync set changes"),
             (too_rare(with.leader_changes), "leader changes"),
             (too_rare(with.snapshots), "snapshots"),
+            (self.events.skipped_records == 0, "skipped records"),
             (self.pushes_acked_min < PUSHES_ACKED_MIN, "acknowledged pushes"),
             (self.faults_min < FAULTS_MIN, "faults"),
         ];
@@ -153,6 +156,7 @@ impl Report {
         self.events.moves += outcome.events.moves;
         self.events.rollbacks += outcome.events.rollbacks;
         self.events.records += outcome.events.records;
+        self.events.skipped_records += outcome.events.skipped_records;
         self.events.pushes_acked += outcome.events.pushes_acked;
         let faults = outcome.faults.len() as u64;
         self.faults += faults;

@@ -142,6 +142,7 @@ fn simulate(run: Run) -> Outcome {
             moves: observed.moves,
             rollbacks: observed.rollbacks(),
             records: shared.records.get(),
+            skipped_records: shared.skipped_records.get(),
             pushes_acked: shared.acknowledged.get(),
         },
         simulated_ms: sim.elapsed().as_millis() as u64,

@@ -77,6 +77,8 @@ pub(crate) struct Shared {
     pub(crate) acknowledged: Cell<u64>,
     /// Number of records whose updates were counted at the end.
     pub(crate) records: Cell<u64>,
+    /// Number of records that the reader's queue has skipped, because they fail.
+    pub(crate) skipped_records: Cell<u64>,
     /// Number of checkpoints that the monitor has yet to start.
     pub(crate) pending_checkpoints: Cell<u32>,
     /// Number of moves that the monitor has yet to start.
@@ -109,6 +111,7 @@ impl Shared {
             quiet: Cell::new(0),
             acknowledged: Cell::new(0),
             records: Cell::new(0),
+            skipped_records: Cell::new(0),
             pending_checkpoints: Cell::new(0),
             pending_moves: Cell::new(0),
             planned: RefCell::default(),

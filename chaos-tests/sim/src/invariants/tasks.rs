@@ -1,7 +1,7 @@
 //! A task resumes exactly where its last worker handed it over (docs/internals/protocol.md 7.10).
 //!
 //! One client plays a succession of workers. Each trains some rows, and then leaves or vanishes.
-//! From the second epoch on, one record kills them until the queue has it skipped (7.20).
+//! From the second epoch on, one record kills or fails them until the queue has it skipped (7.20).
 
 use std::rc::Rc;
 
@@ -37,12 +37,12 @@ struct Reported {
     sent: u64,
 }
 
-/// The bounds on the failures that the queue may have counted.
+/// The bounds on the failures that the queue may have counted. A reported one is like a death.
 #[derive(Default)]
 struct Deaths {
     /// The workers that may have died since a task was last completed.
     possible: u32,
-    /// A task, and the count that its deadly record must have.
+    /// An unfinished task, and the count that its deadly record must have.
     certain: (u64, u32),
 }
 
@@ -99,7 +99,9 @@ pub(crate) async fn run(shared: Rc<Shared>) -> turmoil::Result {
         if let Err(error) = worked.await {
             tracing::info!("the reader client failed: {error:#}");
         }
-        sleep(rng.millis(200, 1500)).await;
+        // Quick restarts let most seeds get past the record.
+        let is_failing = deaths.certain.1 > 0;
+        sleep(if is_failing { rng.millis(20, 100) } else { rng.millis(200, 1500) }).await;
     }
     // A session that expired later would change the shards while they are compared.
     if let Some((job, session)) = previous {
@@ -181,12 +183,19 @@ async fn work(
     let suspects = suspects.collect::<Result<Vec<_>, _>>()?;
     deaths.check(shared, task, &suspects);
     deaths.possible += 1;
+    let skipped = task.saturating_sub(1) / u64::from(TASKS);
+    if view.failed_records != skipped {
+        let details = format!("{} records have failed, not {skipped}", view.failed_records);
+        shared.report_violation(ATTEMPTS, details);
+    }
+    shared.skipped_records.set(skipped);
 
     sleep(rng.millis(0, 300)).await;
     ensure!(rng.below(5) > 0, "the worker vanishes without a report");
     let mut rows = (offset + 1 + rng.below(TASK_ROWS)).min(TASK_ROWS);
     let deadly = deadly_part(task, &suspects, &Vec::from_iter(offset..rows));
     let deadly = deadly.filter(|part| part.failures < SKIPPED_FROM);
+    let mut reported_failures = None;
     if let Some(part) = deadly.filter(|_| view.epoch > 0 && position == 0) {
         let failed = part.after_failure();
         if part.failures > 0 {
@@ -196,11 +205,21 @@ async fn work(
             coordinators.advance_task_queue(&request).await?;
             request.attempts = None;
         }
-        if rng.below(4) > 0 {
-            deaths.certain = (task, failed.failures);
-            bail!("a record kills the worker");
+        match rng.below(4) {
+            // The worker is stopped just before the record.
+            0 => {}
+            // Its program raises an exception.
+            1 => {
+                reported_failures = Some(failed.failures);
+                let failed = vec![(&failed).into()];
+                let report = v1::AttemptReport { failed, ..Default::default() };
+                request.attempts = Some(Box::new(report));
+            }
+            _ => {
+                deaths.certain = (task, failed.failures);
+                bail!("a record kills the worker");
+            }
         }
-        // The worker is stopped just before.
         rows = offset;
     }
     let progress = v1::TaskProgress { position, clock: 0, rows };
@@ -214,6 +233,10 @@ async fn work(
     reported.sent = task_start + rows;
     coordinators.advance_task_queue(&request).await?;
     reported.confirmed = reported.sent;
-    deaths.possible = if rows == TASK_ROWS { 0 } else { deaths.possible - 1 };
+    match reported_failures {
+        Some(failures) => deaths.certain = (task, failures),
+        None if rows == TASK_ROWS => *deaths = Deaths::default(),
+        None => deaths.possible -= 1,
+    }
     Ok(())
 }
