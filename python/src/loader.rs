@@ -328,6 +328,18 @@ impl Loop {
         self.with(py, |_, shared| Ok(shared.passes.lock().is_continuation()))
     }
 
+    /// Takes back the end that [`Loop::receive`] has just returned, because the last push was
+    /// rejected. Once this loop is closed, the next one continues its epochs with that batch.
+    fn undo_end(&self, py: Python<'_>) -> PyResult<()> {
+        self.with(py, |running, shared| {
+            if matches!(running, Running::Training(_)) {
+                shared.state.lock().undo_end();
+                shared.passes.lock().undo_complete();
+            }
+            Ok(())
+        })
+    }
+
     /// Records that the loader does not yield its current batch.
     fn withhold_batch(&self, py: Python<'_>) -> PyResult<()> {
         self.with(py, |_, shared| {

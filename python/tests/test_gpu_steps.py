@@ -10,6 +10,7 @@ import subprocess
 import sys
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from clusters import JOB, Cluster
@@ -117,6 +118,54 @@ def test_the_batches_of_a_late_nan_return_to_the_job(cluster, job):
     for batch in counter.loader():
         counter.train_on(batch)
     assert counter.counts() == trained(STEPS)
+
+
+def test_a_late_nan_counts_only_for_its_own_batch(cluster, job):
+    # Two failures would divide the batch that follows the first NaN.
+    for bad_key in (9, 13):
+        with pytest.raises(NonFiniteError), cluster.job(job.name, worker=1) as worker:
+            counter = Counter(worker)
+            with holding_downloads(0.2):
+                for batch in counter.loader():
+                    counter.train_on(batch, math.nan if bad_key in batch["key"] else 1)
+    counter = Counter(job)
+    for batch in counter.loader():
+        assert len(batch) == BATCH
+        counter.train_on(batch)
+    assert counter.counts() == trained(STEPS)
+
+
+def test_a_nan_from_the_end_of_a_loop_leaves_it_unfinished(job):
+    counter = Counter(job)
+    with pytest.raises(NonFiniteError):
+        for step, batch in enumerate(counter.loader(epochs=2), 1):
+            counter.train_on(batch, math.nan if step == 2 * STEPS else 1)
+    for batch in counter.loader(epochs=2):
+        counter.train_on(batch)
+    assert counter.counts() == [2] * len(KEYS)
+
+
+@pytest.mark.parametrize(("nan_key", "raising_key"), [(10, None), (32, None), (None, 14), (10, 14)])
+def test_fit_skips_only_the_records_that_fail(job, tmp_path, nan_key, raising_key):
+    (tmp_path / "events").mkdir()
+    pd.DataFrame({"key": KEYS}).to_parquet(tmp_path / "events/0.parquet")
+    counter = Counter(job)
+
+    def loss(batch):
+        keys = batch["key"].tolist()
+        if raising_key in keys:
+            raise ArithmeticError
+        factor = math.nan if nan_key in keys else 1
+        # `fit` scales the loss of a piece by its share of a batch.
+        return -factor * counter.table(batch["key"]).sum() * BATCH / len(batch)
+
+    stream = downpour.Stream(tmp_path / "events", follow=False)
+    options = {"batch_size": BATCH, "shuffle": False, "pipeline_depth": 2}
+    with holding_downloads(0.2):
+        history = job.fit(counter, stream, KEY_SCHEMA, loss=loss, **options)
+    expected = [int(key not in (nan_key, raising_key)) for key in KEYS]
+    assert counter.counts() == expected
+    assert history["train"][0]["samples"] == sum(expected)
 
 
 def test_a_nan_before_a_break_is_not_lost(cluster, job):

@@ -12,6 +12,7 @@ import math
 import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
 from itertools import chain
@@ -35,7 +36,7 @@ from downpour._training._session import Event, Loop, Session
 from downpour._training._variables import Variable
 from downpour._training._writes import Layers
 from downpour.errors import NonFiniteError, UsageError
-from downpour.nn._batch_rows import BatchRows, Request, Selection
+from downpour.nn._batch_rows import BatchRows, Request, Selection, pull_rows
 from downpour.nn._rows import EmbeddingModule, TableRows, row_gradients
 
 #: The interval in steps at which the largest buffers are compared.
@@ -259,6 +260,8 @@ class Step:
             try:
                 self.finish_push()
             except NonFiniteError:
+                if isinstance(event, _native.LoopEnd):
+                    loop.native.undo_end()
                 # The program may go on with the model, which lacks the step before that one.
                 self.leave_loop(loop)
                 raise
@@ -357,7 +360,7 @@ class Step:
             rows = None if exact else self._batch_rows
             selections = [] if rows is None else list(filter(None, map(rows.select, groups)))
             if len(selections) < len(groups):
-                selections = _pull(native, groups, trains, exact, module.rows_device)
+                selections = pull_rows(native, groups, trains, exact, module.rows_device)
         if trains:
             self._state = State.PUSHED_AND_OPEN if self._is_behind else State.OPEN
             for request in chain.from_iterable(groups):
@@ -615,6 +618,9 @@ class Step:
 
     def discard(self) -> None:
         """Ends a step that has failed. Its batch could distort the statistics for a long time."""
+        # The batch of a late NaN has returned to the job, so the next loop must not fail on it.
+        with suppress(NonFiniteError):
+            self.finish_push()
         self.abandon()
         self._mirror.forget_forward_passes()
 
@@ -878,24 +884,3 @@ def _read_loss(transfer: Download, loss: Tensor | float | None) -> Callable[[], 
 def _deliver(reads: Mapping[Callable[[Floats], None], Floats]) -> None:
     for receive, values in reads.items():
         receive(values)
-
-
-def _pull(
-    native: _native.Job,
-    groups: Sequence[Sequence[Request]],
-    trains: bool,
-    exact: bool,
-    device: torch.device,
-) -> list[Selection]:
-    results = native.lookup(groups, trains, exact)
-    values: list[Tensor] = []
-    positions: list[Tensor] = []
-    upload = Upload()
-    for _, _, own_values, own_positions in results:
-        upload.add(torch.from_numpy(own_values), device, values.append)
-        upload.add(torch.from_numpy(own_positions), device, positions.append)
-    upload.send()
-    return [
-        Selection(*result[:2], *moved)
-        for result, *moved in zip(results, values, positions, strict=True)
-    ]

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from downpour._base._device import Upload
-from downpour._native import PADDING, LoopStep
+from downpour._native import PADDING, Job, LoopStep
 from downpour.data._keys import Keys
 
 
@@ -140,3 +140,25 @@ class BatchRows:
 
 def _join(parts: list[Tensor]) -> Tensor:
     return parts[0] if len(parts) == 1 else torch.cat(parts)
+
+
+def pull_rows(
+    native: Job,
+    groups: Sequence[Sequence[Request]],
+    trains: bool,
+    exact: bool,
+    device: torch.device,
+) -> list[Selection]:
+    """Gets the rows that have not come with a batch, in one round trip."""
+    results = native.lookup(groups, trains, exact)
+    values: list[Tensor] = []
+    positions: list[Tensor] = []
+    upload = Upload()
+    for _, _, own_values, own_positions in results:
+        upload.add(torch.from_numpy(own_values), device, values.append)
+        upload.add(torch.from_numpy(own_positions), device, positions.append)
+    upload.send()
+    return [
+        Selection(*result[:2], *moved)
+        for result, *moved in zip(results, values, positions, strict=True)
+    ]

@@ -88,9 +88,8 @@ pub(crate) struct Trials {
     held: VecDeque<(u64, Trial)>,
     /// The number of those that it has not computed yet.
     look_ahead: usize,
-    /// Whether the latest step has ended with an error for a value that is not finite.
-    is_rejected: bool,
     has_ended: bool,
+    /// What has been counted since the latest push.
     outcome: Failure,
     /// Failures, until the coordinators confirm them.
     failed: Vec<Suspect>,
@@ -117,25 +116,46 @@ impl Trials {
         self.look_ahead = batches;
     }
 
+    /// Returns the number of held batches up to the batch `number`, without the latest `held`.
+    fn covered_by(&self, number: u64, held: usize) -> usize {
+        self.held.partition_point(|(own, _)| *own <= number).saturating_sub(held)
+    }
+
     /// Records the push of the batch `number`, which covers all up to it but the latest `held`.
     pub(crate) fn cover(&mut self, number: u64, held: usize) {
-        let covered = self.held.partition_point(|(own, _)| *own <= number).saturating_sub(held);
+        let covered = self.covered_by(number, held);
         if covered > 0 {
+            self.outcome = Failure::Unrelated;
             self.held.drain(..covered);
             self.write_journal();
         }
     }
 
-    /// Makes the end of the loop count as a failure, unless the program takes another batch.
-    pub(crate) fn reject(&mut self) {
-        self.is_rejected = true;
+    /// Like [`Trials::cover`], for a push that is not finite. Counts a failure for its batches.
+    pub(crate) fn reject(&mut self, number: u64, held: usize) {
+        self.count_failure(self.covered_by(number, held));
+        self.write_journal();
     }
 
-    /// Returns the batches that a failure would count for, after that failure.
-    fn blamed(held: &VecDeque<(u64, Trial)>, look_ahead: usize) -> Vec<Trial> {
-        let computed = held.len().saturating_sub(look_ahead).max(1);
+    /// Returns true if the latest push was rejected, and the program has reported no failure since.
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.outcome != Failure::Unrelated
+    }
+
+    /// Returns true if the program holds a batch that has failed before.
+    pub(crate) fn holds_suspects(&self) -> bool {
+        self.held.iter().any(|(_, trial)| trial.suspect.failures > 0)
+    }
+
+    /// Returns the number of held batches that the program may have computed.
+    fn computed(&self) -> usize {
+        self.held.len().saturating_sub(self.look_ahead).max(1).min(self.held.len())
+    }
+
+    /// Returns the oldest `batches` of `held` after a failure.
+    fn blamed(held: &VecDeque<(u64, Trial)>, batches: usize) -> Vec<Trial> {
         let mut blamed: Vec<Trial> = Vec::new();
-        for (_, trial) in held.iter().take(computed) {
+        for (_, trial) in held.iter().take(batches) {
             let suspect = trial.suspect.after_failure();
             if !blamed.last_mut().is_some_and(|last| last.suspect.absorb(&suspect)) {
                 blamed.push(Trial { suspect, ..*trial });
@@ -146,7 +166,8 @@ impl Trials {
     }
 
     fn write_journal(&mut self) {
-        let trying = || Self::blamed(&self.held, self.look_ahead).iter().map(by_key).collect();
+        let computed = self.computed();
+        let trying = || Self::blamed(&self.held, computed).iter().map(by_key).collect();
         if !self.has_ended {
             self.journal.write(trying);
         }
@@ -154,10 +175,10 @@ impl Trials {
 
     /// Returns what the queue should record if this process ends now.
     fn trying(&self) -> Vec<v1::Suspect> {
-        if self.held.iter().all(|(_, trial)| trial.suspect.failures == 0) {
+        if !self.holds_suspects() {
             return Vec::new();
         }
-        let blamed = Self::blamed(&self.held, self.look_ahead);
+        let blamed = Self::blamed(&self.held, self.computed());
         blamed.iter().map(|trial| (&trial.suspect).into()).collect()
     }
 
@@ -170,17 +191,27 @@ impl Trials {
         !self.has_news() && self.is_answered
     }
 
-    /// Counts a failure for the batches that the program holds.
-    fn fail(&mut self) {
-        let blamed = Self::blamed(&self.held, self.look_ahead);
-        self.held.clear();
+    /// Counts a failure for the oldest `batches` that the program holds.
+    fn count_failure(&mut self, batches: usize) {
+        let blamed = Self::blamed(&self.held, batches);
+        self.held.drain(..batches);
         for trial in blamed {
             let is_known = trial.suspect.failures > DIVIDED_FROM || self.counts.total > 0;
             self.outcome = if is_known { Failure::Record } else { Failure::Batch };
             self.journal.add(by_key(&trial));
             self.failed.push(trial.suspect);
         }
+    }
+
+    /// Counts a failure for the batches that the program holds, unless a rejected push explains it.
+    /// A program hears of a deferred push only when it has the next batch, which is not at fault.
+    fn fail(&mut self) -> Failure {
+        if !self.is_rejected() {
+            self.count_failure(self.computed());
+        }
+        self.held.clear();
         self.journal.close();
+        std::mem::take(&mut self.outcome)
     }
 
     /// Ends the loop. Its batches stay held, because the program may yet report a failure.
@@ -188,11 +219,8 @@ impl Trials {
         if std::mem::replace(&mut self.has_ended, true) {
             return;
         }
-        if is_finished {
+        if is_finished && !self.is_rejected() {
             self.journal.clear();
-        }
-        if self.is_rejected {
-            self.fail();
         }
         self.journal.close();
     }
@@ -267,7 +295,6 @@ impl Tasks {
         let state = self.state();
         let shared = state.trials.clone();
         let mut trials = shared.lock();
-        trials.is_rejected = false;
         if trial.suspect.is_skipped() {
             let records = describe_rows(&batch.encoded);
             let Some((failed, rows)) = trials.excess(trial, state.samples > 0) else {
@@ -308,10 +335,7 @@ impl Tasks {
 
     /// Counts a failure of the program.
     pub(super) fn fail(&self) -> Failure {
-        let trials = self.trials();
-        let mut trials = trials.lock();
-        trials.fail();
-        std::mem::take(&mut trials.outcome)
+        self.trials().lock().fail()
     }
 
     /// Sends the failures that the queue has yet to hear of. The lease loop must have ended.
@@ -326,5 +350,44 @@ impl Tasks {
     /// Returns true if the loop has ended with [`Error::TooManyFailures`].
     pub(super) fn has_too_many_failures(&self) -> bool {
         self.trials().lock().acquitted.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the attempts of a program that holds the batches 0, 1 and 2, of 8 rows each.
+    fn holding_three() -> Trials {
+        let mut trials = Trials::default();
+        for number in 0..3 {
+            let rows = 8 * number..8 * number + 8;
+            let suspect = Suspect { task: 0, rows, failures: 0, records: 8 };
+            trials.held.push_back((number, Trial { suspect, key: 0, ends_task: false }));
+        }
+        trials
+    }
+
+    fn failed_rows(trials: &Trials) -> Vec<(u64, u64)> {
+        trials.failed.iter().map(|suspect| (suspect.rows.start, suspect.rows.end)).collect()
+    }
+
+    #[test]
+    fn a_late_rejection_counts_only_for_its_own_batch() {
+        let mut trials = holding_three();
+        trials.cover(0, 0);
+        trials.reject(1, 0);
+        assert_eq!(trials.fail(), Failure::Batch);
+        assert_eq!(trials.fail(), Failure::Unrelated);
+        assert_eq!(failed_rows(&trials), [(8, 16)]);
+    }
+
+    #[test]
+    fn a_rejection_explains_no_failure_after_the_next_push() {
+        let mut trials = holding_three();
+        trials.reject(0, 0);
+        trials.cover(1, 0);
+        assert_eq!(trials.fail(), Failure::Batch);
+        assert_eq!(failed_rows(&trials), [(0, 8), (16, 24)]);
     }
 }

@@ -253,6 +253,11 @@ impl Backlog {
         };
     }
 
+    /// Records that the program has failed before it has seen the end of the data.
+    pub(super) fn undo_end(&mut self) {
+        self.phase = Phase::Idle;
+    }
+
     /// Records that the program gets an earlier batch again after the end, in place of one that it
     /// was promised. Any remaining step could include that batch, so all of them are void.
     pub(super) fn repeat(&mut self) {

@@ -36,6 +36,9 @@ pub struct Passes {
     /// The session in which the last loop started.
     #[serde(skip)]
     session: Option<SessionId>,
+    /// The epochs that were done before the last complete loop.
+    #[serde(skip)]
+    earlier_epochs: u64,
 }
 
 /// One training loop.
@@ -238,8 +241,13 @@ impl Passes {
 
     /// Records that the last loop has reached its end. Otherwise the next one continues its epochs.
     pub fn complete(&mut self) {
-        self.last.epochs_done = self.last.epochs;
+        self.earlier_epochs = std::mem::replace(&mut self.last.epochs_done, self.last.epochs);
         self.last.is_interrupted = false;
+    }
+
+    /// Undoes [`Passes::complete`], because the last step of the loop has failed after all.
+    pub fn undo_complete(&mut self) {
+        self.last.epochs_done = self.earlier_epochs;
     }
 
     /// Records that the last loop was left right after the last batch of the job.

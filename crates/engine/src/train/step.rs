@@ -239,7 +239,7 @@ impl Context {
     fn reject(&self, source: GradientSource, name: &str, loss: f64) -> Result<()> {
         let fault =
             NonFinite { name: name.into(), loss, clock: source.clock, batch: source.batch.clone() };
-        self.on_nonfinite.decide(fault, &self.metrics).inspect_err(|_| self.trials.lock().reject())
+        self.on_nonfinite.decide(fault, &self.metrics)
     }
 
     /// Takes what belongs to the current step, and would change with the next one.
@@ -572,10 +572,18 @@ impl Step {
     /// [`Error::NonFinite`] or returns false, in which case the step must be dropped.
     pub fn check_loss(&self, loss: f64) -> Result<bool> {
         let checked = self.guard.context.check_loss(self.source(), loss);
+        self.count_rejection(&checked);
         if !loss.is_finite() && !self.leaves_round(&checked) {
             self.report_overflow(Vec::new())?;
         }
         self.guard.span.check(checked)
+    }
+
+    /// Counts a failed attempt at the step's batches, if a value of theirs is not finite.
+    fn count_rejection<T>(&self, outcome: &Result<T>) {
+        if matches!(outcome, Err(Error::NonFinite(_))) {
+            self.context().trials.lock().reject(self.number, self.held);
+        }
     }
 
     /// Returns true if the round goes on without this step. The batch of a failed step returns to
@@ -692,6 +700,7 @@ impl Step {
         let ending = context.end_step();
         let push =
             context.check(self.source(), ending, loss.into(), table_gradients, dense_gradients);
+        self.count_rejection(&push);
         if !matches!(push, Ok(Some(_))) && !self.leaves_round(&push) {
             self.report_overflow(buffers)?;
         }

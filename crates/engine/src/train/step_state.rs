@@ -405,16 +405,24 @@ impl StepState {
         self.backlog.close();
     }
 
+    /// Makes a loader that has reached its end count as one that the program has left, so that the
+    /// batch of a rejected [`DeferredPush`] can [return](StepState::return_untrained) to the job.
+    pub fn undo_end(&mut self) {
+        self.backlog.undo_end();
+    }
+
     /// Returns true if the program has left the latest training loader in the middle of training.
     #[must_use]
     pub fn is_left_midway(&self) -> bool {
         self.backlog.is_left_midway()
     }
 
-    /// Returns true if the latest training loader has completed the last task of the job.
+    /// Returns true if the latest training loader has completed the last task of the job, and its
+    /// last push was not rejected.
     #[must_use]
     pub fn has_finished_the_data(&self) -> bool {
-        self.tasks.as_ref().is_some_and(|tasks| tasks.finished_by() == self.job.session().id())
+        let Some(tasks) = &self.tasks else { return false };
+        tasks.finished_by() == self.job.session().id() && !tasks.trials().lock().is_rejected()
     }
 
     /// Returns the batches that no push has covered to the job, if the program has left the latest
@@ -765,8 +773,11 @@ impl StepState {
         samples: u64,
         trained: impl Iterator<Item = VariableId>,
     ) -> Result<Option<DeferredPush>> {
-        if self.step.as_ref().is_none_or(|step| step.failures > 0 || step.context().has_momentum())
-        {
+        let must_wait = |step: &Step| {
+            let context = step.context();
+            context.has_momentum() || context.trials.lock().holds_suspects()
+        };
+        if self.step.as_ref().is_none_or(must_wait) {
             return Ok(None);
         }
         let batches = self.end_step(computation, samples, trained)?;

@@ -62,6 +62,7 @@ impl DeferredPush {
         let context = step.guard.context.clone();
         let buffers = context.buffer_changes(&dense_gradients);
         let push = context.check(step.source(), ending, loss, table_gradients, dense_gradients);
+        step.count_rejection(&push);
         if !matches!(push, Ok(Some(_))) {
             context.known_progress.lock().take_back(trained, step.covered.is_counted);
             // The buffers are merged once no push is in flight.
