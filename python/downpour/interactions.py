@@ -215,8 +215,6 @@ def _local_path(argument: str, path: _check.Path) -> Path:
 def _files(log: Data) -> list[Path]:
     files = []
     for path in (_local_path("log", text) for text in _check.paths("log", log)):
-        if (path / "_delta_log").exists() or any(path.glob("metadata/*.metadata.json")):
-            raise DataError(f"log: {path} is a table, which also has outdated files; pass a frame")
         found = [
             file
             for file in [path, *sorted(path.rglob("*"))]
@@ -225,6 +223,7 @@ def _files(log: Data) -> list[Path]:
         if not found:
             raise DataError(f"log: no file at {path}; pass files or their directory")
         files += found
+    _native.require_plain_files([str(file) for file in files], "pass its rows as a frame")
     return files
 
 

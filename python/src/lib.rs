@@ -130,6 +130,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;
+    module.add_function(wrap_pyfunction!(data::require_plain_files, module)?)?;
     module.add_function(wrap_pyfunction!(export::assist_export, module)?)?;
     module.add_function(wrap_pyfunction!(export::export, module)?)?;
     module.add_function(wrap_pyfunction!(export::is_free_for_export, module)?)?;

@@ -25,10 +25,41 @@ def test_a_path_must_not_mix_splits(tmp_path):
     assert count([tmp_path / "train-*", tmp_path / "test-*"]) == 20
 
 
-def test_the_files_of_ducklake_are_refused(tmp_path):
-    FRAME.to_parquet(tmp_path / "ducklake-0197.parquet")
-    with pytest.raises(downpour.DataError, match="DuckLake"):
-        count(tmp_path)
+PAIMON_FILE = "day=1/bucket-0/data-d1e370ad-28f5-49d4-adc8-296191f58cfd-0.parquet"
+
+
+@pytest.mark.parametrize(
+    ("name", "mark", "file"),
+    [
+        ("DuckLake", None, "ducklake-0197.parquet"),
+        ("Paimon", "schema/schema-0", "bucket-0/renamed.parquet"),
+        # A table can keep its data files far from its metadata.
+        ("Paimon", None, PAIMON_FILE),
+        ("Hudi", ".hoodie/hoodie.properties", "day=1/a.parquet"),
+        ("Iceberg", "metadata/v1.metadata.json", "data/a.parquet"),
+    ],
+)
+def test_the_files_of_a_table_are_refused(tmp_path, name, mark, file):
+    table = tmp_path / "table"
+    (table / file).parent.mkdir(parents=True)
+    FRAME.to_parquet(table / file)
+    if mark:
+        (table / mark).parent.mkdir()
+        (table / mark).write_text("{}")
+    for path in (table / file, (table / file).parent, table / "**/*.parquet"):
+        with pytest.raises(downpour.DataError, match=name):
+            count(path)
+    for path in (table / file, table):
+        with pytest.raises(downpour.DataError, match=f"{name}.*as a frame"):
+            downpour.interactions.prepare(path, tmp_path / "prepared")
+
+
+def test_names_that_only_resemble_a_table_are_read(tmp_path):
+    for folder in ("schema", "bucket-0"):
+        (tmp_path / folder).mkdir()
+    (tmp_path / "schema/schema-1.json").write_text("{}")
+    FRAME.to_parquet(tmp_path / "bucket-0/data-1.parquet")
+    assert count(tmp_path / "**/*.parquet") == 10
 
 
 def test_a_typed_header_decides_the_starting_schema(tmp_path):

@@ -32,4 +32,5 @@ pub(crate) mod selector;
 pub(crate) mod split;
 pub(crate) mod storage;
 mod survey;
+mod table_formats;
 mod tfrecord;

@@ -10,6 +10,7 @@ use crate::source::delta::{Table, TableSchema};
 use crate::source::format::{FileName, is_hidden, is_marker};
 use crate::source::selector::Selector;
 use crate::source::storage::{self, Entry, Object, Storage, file_name, in_parallel, join, parent};
+use crate::source::table_formats::{Mark, TABLE_FORMATS, TableFormat};
 use crate::source::{frame, iceberg};
 
 /// A file that was selected. Its content has not been examined.
@@ -87,8 +88,8 @@ pub(crate) struct Finder {
     /// The [versions](Finder::versions) at which to open the next tables.
     pins: std::vec::IntoIter<u64>,
     listings: HashMap<String, Arc<[Entry]>>,
-    /// For a canonical folder, the Delta table that it is or is inside of.
-    enclosing: HashMap<String, Option<String>>,
+    /// For a canonical folder, the table that it is or is inside of.
+    enclosing: HashMap<String, Option<(String, &'static TableFormat)>>,
     /// The Delta tables in the order of their discovery, each with the version that a path states.
     pub(crate) tables: Vec<(Arc<Table>, Option<u64>)>,
     pub(crate) found: Vec<Found>,
@@ -305,18 +306,19 @@ impl Finder {
         if is_marker(name) {
             return Ok(None);
         }
-        if name.starts_with("ducklake-") && format == Some(Format::Parquet) {
-            let reason = "this file is of a DuckLake table, whose data files include deleted and \
-                          overwritten rows; write its current rows to a Parquet folder with DuckDB's COPY";
-            return Err(Error::file(&object.path, reason));
-        }
         // A shell expands `**` to the uncommitted files of a Spark job too.
         if let Some((output, _)) = object.path.split_once("/_temporary/") {
             self.skip(Skipped::Temporary, &join(output, "_temporary"));
             return Ok(None);
         }
-        // A link may lead into a table. Files of other formats are never part of one.
+        // A link may lead into a table.
         let real = storage::canonical(&object.path);
+        if let Some(table) =
+            TableFormat::of_file(&object.path).or_else(|| TableFormat::of_file(&real))
+        {
+            table.require_readable(&object.path)?;
+        }
+        // A text file in a table's folder is not part of the table.
         if format
             .is_none_or(|format| matches!(format, Format::Parquet | Format::Avro | Format::Json))
             && let Some(table) = self.table_of(parent(&real).unwrap_or_default())?
@@ -358,35 +360,40 @@ impl Finder {
     /// # Errors
     /// Fails inside a table of another format, whose obsolete files look like live ones.
     fn table_of(&mut self, folder: &str) -> Result<Option<String>> {
+        let Some((root, format)) = self.enclosing_table(folder) else { return Ok(None) };
+        format.require_readable(&root)?;
+        Ok(Some(root))
+    }
+
+    /// Returns the canonical path and the format of the table that `folder` is or is inside of.
+    fn enclosing_table(&mut self, folder: &str) -> Option<(String, &'static TableFormat)> {
         let folder = storage::canonical(folder);
         if let Some(known) = self.enclosing.get(&folder) {
-            return Ok(known.clone());
+            return known.clone();
         }
-        let refuse = |format: &str, fix: &str| {
-            let reason = format!(
-                "this is an Apache {format} table, whose data files include deleted and overwritten \
-                 rows; {fix}"
-            );
-            Err(Error::file(&folder, reason))
-        };
-        let is_iceberg = |entry: &Entry| file_name(entry.path()).contains(".metadata.json");
-        let table = if self.has_folder(&folder, "_delta_log") {
-            Some(folder.clone())
-        } else if self.has_folder(&folder, ".hoodie") {
-            return refuse("Hudi", "write its current rows to a Parquet folder or a Delta table");
-        } else if self.has_folder(&folder, "metadata")
-            && self
-                .storage
-                .list(&join(&folder, "metadata"))
-                .is_ok_and(|entries| entries.iter().any(is_iceberg))
-        {
-            let fix = "name its current metadata file, or use iceberg://CATALOG/NAMESPACE.TABLE";
-            return refuse("Iceberg", fix);
-        } else {
-            parent(&folder).map(|parent| self.table_of(parent)).transpose()?.flatten()
+        let is_here = |mark: &Mark| self.has_mark(&folder, mark);
+        let own = TABLE_FORMATS.iter().find(|format| format.marks.iter().any(is_here));
+        let table = match own {
+            Some(format) => Some((folder.clone(), format)),
+            None => parent(&folder).and_then(|parent| self.enclosing_table(parent)),
         };
         self.enclosing.insert(folder, table.clone());
-        Ok(table)
+        table
+    }
+
+    fn has_mark(&self, folder: &str, mark: &Mark) -> bool {
+        match *mark {
+            Mark::Folder(name) => self.has_folder(folder, name),
+            Mark::FileIn(name, accepts) => {
+                let is_it = |entry: &Entry| matches!(entry, Entry::File(file) if accepts(file_name(&file.path)));
+                self.has_folder(folder, name)
+                    && self
+                        .storage
+                        .list(&join(folder, name))
+                        .is_ok_and(|entries| entries.iter().any(is_it))
+            }
+            Mark::DataFile(_) => false,
+        }
     }
 
     fn has_folder(&self, folder: &str, name: &str) -> bool {
@@ -461,6 +468,23 @@ impl Finder {
         }));
         Ok(())
     }
+}
+
+/// Checks that none of `files` belongs to a table, for a caller that reads them by other means.
+///
+/// # Errors
+/// Fails with the table's format and `fix`, because such files include outdated rows.
+pub fn require_plain_files(files: &[String], fix: &str) -> Result<()> {
+    let mut finder = Finder::default();
+    for file in files {
+        let real = storage::canonical(file);
+        let marked = TableFormat::of_file(&real).map(|format| (file.clone(), format));
+        let table = marked.or_else(|| finder.enclosing_table(parent(&real).unwrap_or_default()));
+        if let Some((path, format)) = table {
+            return Err(format.refusal(&path, fix));
+        }
+    }
+    Ok(())
 }
 
 fn folders_of<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<String> {

@@ -103,7 +103,7 @@ pub struct Summary {
 /// `iceberg://CATALOG/NAMESPACE.TABLE`. See `docs/guides/data.md`.
 ///
 /// # Errors
-/// Fails if a path has no data, is the folder of an Iceberg or Hudi table, or includes a file that
+/// Fails if a path has no data, is in a table whose live files are unknown, or includes a file that
 /// is damaged or has an unsupported format or compression.
 pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
     open_at(paths, schema, &[])

@@ -90,8 +90,13 @@ fn everything_unread_is_hidden_empty_or_named_in_a_warning() {
 }
 
 #[test]
-fn iceberg_and_hudi_tables_are_refused_at_any_depth() {
-    for (marker, format) in [("metadata/v1.metadata.json", "Iceberg"), (".hoodie/x", "Hudi")] {
+fn tables_of_other_formats_are_refused_at_any_depth() {
+    let markers = [
+        ("metadata/v1.metadata.json", "Iceberg"),
+        (".hoodie/x", "Hudi"),
+        ("schema/schema-0", "Paimon"),
+    ];
+    for (marker, format) in markers {
         let dir = TestDir::new();
         dir.file(&format!("t/{marker}"), "{}");
         dir.file("t/data/day=1/a.parquet", "PAR1");
