@@ -15,7 +15,7 @@ trap 'rm -rf "$dir"' EXIT
 python3 -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-compile \
     --target "$dir" torch==2.11.0 onnx==1.24.0 onnxscript==0.7.2 onnxruntime==1.32.0 numpy==2.4.6
 
-PYTHONPATH=$dir python3 - <<'PYTHON'
+ORT_DISABLE_TELEMETRY=1 PYTHONPATH=$dir python3 - <<'PYTHON'
 import onnxruntime
 import torch
 

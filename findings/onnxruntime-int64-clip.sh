@@ -16,7 +16,7 @@ trap 'rm -rf "$dir"' EXIT
 python3 -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-compile \
     --target "$dir" onnx==1.23.2 onnxruntime==1.23.2 numpy==2.2.6
 
-PYTHONPATH=$dir python3 - <<'PYTHON'
+ORT_DISABLE_TELEMETRY=1 PYTHONPATH=$dir python3 - <<'PYTHON'
 import numpy as np
 import onnx.parser
 import onnxruntime

@@ -164,6 +164,25 @@ def test_scoring_needs_no_torch_and_survives_a_fork():
     assert done.stderr.endswith(b"downpour.connect needs PyTorch; run `pip install torch`\n")
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        [sys.executable, "-c", "import downpour, onnxruntime"],
+        [sys.executable, "-c", f"import downpour; downpour.load({str(MODEL)!r})"],
+        [*LAUNCHER, "psctl", "predict", f"--model={MODEL}", "--data=in.csv", "--to=out.csv"],
+    ],
+    ids=["onnxruntime", "load", "psctl"],
+)
+def test_onnx_runtime_stores_no_telemetry(tmp_path, command):
+    home = tmp_path / "home"
+    home.mkdir()
+    (tmp_path / "in.csv").write_text("user,tags,price\nada,,\n")
+    # This process has turned telemetry off too, and so do the variables of CI systems.
+    environment = {"HOME": home, "ORT_DYLIB_PATH": os.environ["ORT_DYLIB_PATH"]}
+    subprocess.run(command, env=environment, cwd=tmp_path, check=True)
+    assert list(home.rglob("*")) == []
+
+
 def test_signal_interrupts_a_prediction(model):
     table = pa.concat_tables(
         [pa.table({name: values * 5000 for name, values in ROWS.items()})] * 10**5

@@ -20,6 +20,23 @@ const LIBRARY: &str =
 const FIND_IN_PYTHON: &str = "import importlib.util as u, pathlib as p; \
     print(*p.Path(u.find_spec('onnxruntime').origin).parent.glob('capi/libonnxruntime.*'))";
 
+/// Turns off ONNX Runtime's telemetry in every program that links this crate, before `main`, and in
+/// Python when it imports the native module. That also covers Python's own copy of the library.
+///
+/// ONNX Runtime stores a device ID and queues an event as it starts, before its API can be called.
+/// Only this variable prevents that, and a program with threads could no longer set it safely.
+#[used]
+#[cfg_attr(target_os = "macos", unsafe(link_section = "__DATA,__mod_init_func"))]
+#[cfg_attr(not(target_os = "macos"), unsafe(link_section = ".init_array"))]
+static DISABLE_TELEMETRY: extern "C" fn() = disable_telemetry;
+
+#[expect(clippy::disallowed_methods, reason = "ONNX Runtime has no other switch")]
+extern "C" fn disable_telemetry() {
+    // SAFETY: A program has no other threads before `main`. Python holds the GIL while it loads a
+    // module, so there this is the same as an assignment to `os.environ`.
+    unsafe { std::env::set_var("ORT_DISABLE_TELEMETRY", "1") };
+}
+
 fn failed(error: impl std::fmt::Display) -> Error {
     Error::Runtime(error.to_string())
 }

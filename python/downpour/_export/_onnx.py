@@ -734,6 +734,8 @@ def _is_batch_size(node: "ir.Node") -> bool:
 
 def start_session(proto: "ModelProto") -> "InferenceSession":
     runtime = importlib.import_module("onnxruntime")
+    # The native module has turned telemetry off, unless the program imported ONNX Runtime first.
+    runtime.disable_telemetry_events()
     options = runtime.SessionOptions()
     options.intra_op_num_threads = 1
     options.log_severity_level = 4

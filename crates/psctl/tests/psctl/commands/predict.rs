@@ -42,6 +42,19 @@ impl Folder {
 }
 
 #[test]
+fn onnx_runtime_stores_no_telemetry() {
+    let folder = Folder::new("user,tags,price\nada,,\n");
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let mut psctl = super::psctl("predict --model model --data in.csv --to scores.csv");
+    // This process has turned telemetry off too, and so do the variables of CI systems.
+    let kept = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "ORT_DYLIB_PATH");
+    psctl.env_clear().envs(kept).env("HOME", home.path()).current_dir(folder.0.path());
+    let output = psctl.output().expect("psctl starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(fs::read_dir(home.path()).expect("a directory").count(), 0);
+}
+
+#[test]
 fn rows_keep_their_order_and_unseen_keys_are_counted() {
     let row = |id: u64| format!("{id:07},{},,\n", ["ada", "alan", "new"][id as usize % 3]);
     let folder =
