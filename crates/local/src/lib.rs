@@ -28,6 +28,7 @@
 use std::ffi::OsString;
 use std::fs;
 use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -626,14 +627,25 @@ enum Directory {
 }
 
 impl Directory {
+    /// Only the user may enter, because the logs and the coordinators' state describe the data.
+    const MODE: u32 = 0o700;
+
     fn new(requested: Option<&Path>) -> Result<Self, Error> {
         let directory = match requested {
             None => {
-                let made = tempfile::Builder::new().prefix("downpour-").tempdir();
+                let made = tempfile::Builder::new()
+                    .prefix("downpour-")
+                    .permissions(fs::Permissions::from_mode(Self::MODE))
+                    .tempdir();
                 Self::Temporary(made.map_err(Error::io("cannot create a temporary directory"))?)
             }
             Some(path) => {
-                fs::create_dir_all(path)
+                // A directory that exists keeps the permissions that its owner has chosen.
+                let parents = path.parent().map_or(Ok(()), fs::create_dir_all);
+                parents
+                    .and_then(|()| {
+                        fs::DirBuilder::new().recursive(true).mode(Self::MODE).create(path)
+                    })
                     .map_err(Error::io(format!("cannot create {}", path.display())))?;
                 let path = path
                     .canonicalize()

@@ -195,3 +195,16 @@ fn start_fails_on_used_directory_or_missing_binary() {
     let error = start(&dir.path().join("new"));
     assert!(matches!(error, Error::DirectoryInUse { .. }), "{error}");
 }
+
+#[test]
+fn cluster_directory_is_private_unless_it_exists() {
+    let mode = |requested: Option<&Path>| {
+        let directory = Directory::new(requested).expect("a directory");
+        directory.path().metadata().expect("it exists").permissions().mode() & 0o777
+    };
+    let parent = TempDir::new().expect("a directory");
+    fs::set_permissions(&parent, fs::Permissions::from_mode(0o750)).expect("permitted");
+    assert_eq!(mode(None), 0o700);
+    assert_eq!(mode(Some(parent.path())), 0o750);
+    assert_eq!(mode(Some(&parent.path().join("runs/1"))), 0o700);
+}

@@ -1,7 +1,8 @@
 //! Temporary directories that do not outlive a killed process for long.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use tempfile::{NamedTempFile, TempDir};
@@ -21,13 +22,16 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Creates a hidden directory in `parent`. It contains one file, whose name must not be used.
+    /// Creates a private directory in `parent`. It contains one file, whose name must not be used.
     ///
     /// # Errors
     /// Fails if `parent` cannot be written.
     pub fn new(parent: &Path) -> io::Result<Self> {
         Self::sweep(parent);
-        let directory = TempDir::with_prefix_in(PREFIX, parent)?;
+        // It holds copies of models and data, often in a parent that all users share.
+        let private = Permissions::from_mode(0o700);
+        let directory =
+            tempfile::Builder::new().prefix(PREFIX).permissions(private).tempdir_in(parent)?;
         // The file gets its name only once it is locked. Without locks, nothing is ever swept.
         let file = NamedTempFile::new_in(&directory)?;
         let lock = match file.as_file().try_lock() {
@@ -69,6 +73,7 @@ mod tests {
     fn only_the_directories_of_dead_processes_are_swept() {
         let parent = TempDir::new().unwrap();
         let live = Scratch::new(parent.path()).unwrap();
+        assert_eq!(live.path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
         let Scratch { _lock: lock, directory } = Scratch::new(parent.path()).unwrap();
         let dead = directory.keep();
         drop(lock);
