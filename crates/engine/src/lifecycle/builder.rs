@@ -1,5 +1,6 @@
 //! Joins a job, and creates or restores it if necessary.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use downpour_client::{
@@ -229,6 +230,7 @@ impl JobBuilder {
             checkpointer: Checkpointer {
                 connection: connection.clone(),
                 options: self.checkpoints,
+                may_warn: Arc::new((self.worker == 0).into()),
             },
             connection,
             warm_starter,

@@ -1,14 +1,17 @@
 //! Saves the checkpoints that a job resumes from.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use downpour_client::{Coordinators, Error, RejectionKind};
 use downpour_core::id::JobId;
+use downpour_core::setting::Setting;
 use downpour_proto::v1;
 use tokio::time::sleep;
 
 use super::{best, temporary};
-use crate::connection::{Connection, status};
+use crate::connection::{Connection, are_loopback, status};
 use crate::spec::Every;
 
 /// The checkpoint location, schedule and retention of a job.
@@ -68,6 +71,8 @@ pub struct Checkpointer {
     pub(super) connection: Connection,
     /// What this process has configured.
     pub(super) options: Option<Checkpoints>,
+    /// Whether this worker has yet to warn if the job has no location. Only the chief does.
+    pub(super) may_warn: Arc<AtomicBool>,
 }
 
 impl Checkpointer {
@@ -77,12 +82,34 @@ impl Checkpointer {
     }
 
     /// Schedules periodic checkpoints, if configured. An identical existing schedule is left
-    /// unchanged. Training loops call this when they start.
+    /// unchanged. Training loops call this when they start, so it also warns once about a job on
+    /// several nodes that nothing saves.
     ///
     /// # Errors
     /// Fails if the coordinators reject the schedule.
     pub fn schedule_checkpoints(&self) -> crate::Result<()> {
-        self.options.as_ref().map_or(Ok(()), |checkpoints| self.set_schedule(checkpoints))
+        match &self.options {
+            Some(checkpoints) => self.set_schedule(checkpoints),
+            None => self.warn_if_unsaved(),
+        }
+    }
+
+    fn warn_if_unsaved(&self) -> crate::Result<()> {
+        let coordinators = self.connection.cluster().coordinators();
+        let has_several_nodes = !are_loopback(coordinators.addresses()) || has_remote_workers();
+        if has_several_nodes
+            && self.may_warn.swap(false, Ordering::Relaxed)
+            && self.periodic_location()?.is_none()
+        {
+            tracing::warn!(
+                "job {:?} runs on several nodes without a checkpoint location, so all of its \
+                 training is lost if the cluster stops or a shard loses its replicas; set {} to a \
+                 bucket, or to a directory that all nodes share",
+                self.connection.job_name(),
+                Setting::Checkpoints
+            );
+        }
+        Ok(())
     }
 
     /// Returns the job's checkpoint schedule, if it has one.
@@ -186,6 +213,12 @@ impl Checkpointer {
             }
         }
     }
+}
+
+/// Returns true if `psctl run` or torchrun has started workers on other nodes too.
+fn has_remote_workers() -> bool {
+    let count = |variable: &str| std::env::var(variable).ok()?.parse::<u32>().ok();
+    count("WORLD_SIZE").zip(count("LOCAL_WORLD_SIZE")).is_some_and(|(all, local)| all > local)
 }
 
 fn completed(ended: v1::EndedCheckpoint) -> Result<String, Error> {
