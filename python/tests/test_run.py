@@ -12,7 +12,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from clusters import KEYS, Cluster, Counter, counts, new_address, wait_until
+from clusters import KEYS, Cluster, Counter, counts, new_address, run_psctl, wait_until
+from test_streams import Folder
 
 import downpour
 
@@ -302,3 +303,39 @@ def test_slurm_requeues_and_ends_a_run_without_a_loss(start, tmp_path):
     isolation = ["unshare", "--net", "--uts", "--pid", "--kill-child", "--mount-proc"]
     assert start(*isolation, "bash", Path(__file__).with_name("slurm.sh"), *COUNTING).wait() == 0
     assert len(list(tmp_path.glob("done-*"))) == 3
+
+
+STREAMING = """
+import sys
+import downpour
+
+with downpour.connect() as cluster:
+    job = cluster.job("ctr", checkpoints=sys.argv[1] or None, shards=2)
+    table = downpour.nn.Embedding("t", 1, init=downpour.init.Constant(0.0))
+    optimizer = job.optimizer(table, sparse=downpour.optim.SGD(lr=1.0))
+    stream = downpour.Stream("events", follow=False)
+    for batch in job.loader(stream, {"dim": 1, "key": [{"column": "key", "raw": True}]}, 4):
+        optimizer.zero_grad()
+        (-table(batch["key"]).sum()).backward()
+        optimizer.step()
+"""
+
+
+@pytest.mark.full
+def test_a_run_warns_if_unsaved_and_obeys_an_earlier_skip(node, tmp_path, capfd):
+    def run(checkpoints):
+        script = f"exec {sys.executable} train.py '{checkpoints}'"
+        assert statuses([node(rank, 2, script) for rank in range(2)]) == [0, 0]
+        return capfd.readouterr().err.count("without a checkpoint location")
+
+    folder = Folder(tmp_path / "events")
+    location = tmp_path / "checkpoints"
+    (tmp_path / "train.py").write_text(STREAMING)
+    folder.add(key=KEYS[:4], age_s=7200)
+    assert (run(""), run(location)) == (1, 0)
+    folder.add(key=KEYS[4:12], age_s=3600)
+    folder.add(key=KEYS[12:])
+    run_psctl("stream", "skip", "ctr", "--from=90m", "--until=30m", f"--checkpoints={location}")
+    run(location)
+    with Cluster(tmp_path) as cluster:
+        assert counts(cluster.job(location)) == [1] * 4 + [0] * 8 + [1] * 4

@@ -7,7 +7,7 @@ use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
 use downpour_core::id::JobId;
 use downpour_core::model::spec::JobSpec;
-use downpour_core::protocol::task_queue::{StreamState, TaskQueue};
+use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_proto::convert::lifecycle::claim_records;
 use downpour_proto::v1;
 use parking_lot::Mutex;
@@ -197,12 +197,8 @@ async fn saved_task_queue(
     // A checkpoint cannot record its own approval, and the one that it names may be deleted.
     let running = cluster.jobs.values().find(|job| job.view.spec.name == manifest.job.name);
     let approved = running.and_then(|job| cluster.stream(job.view.job)?.quality.approved.as_ref());
-    let mut is_approved = approved.is_some_and(|approved| name == approved.checkpoint);
-    if !is_approved && manifest.stream().is_some_and(StreamState::is_withheld) {
-        let is_reached = |other: &Manifest| other.checkpoint <= manifest.checkpoint;
-        let found = repository.servable(&manifest.job.name, &manifest.life, is_reached).await;
-        is_approved = matches!(found, Ok(Some(found)) if found.checkpoint == manifest.checkpoint);
-    }
+    let is_approved = approved.is_some_and(|approved| name == approved.checkpoint)
+        || repository.was_approved_later(manifest).await.unwrap_or(false);
     if let Some(stream) = manifest.stream().filter(|_| is_approved)
         && let Some(quality) = task_queue.quality_mut().filter(|quality| quality.breach.is_none())
     {

@@ -21,6 +21,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod amend;
 mod attachment;
 pub mod chain;
 pub mod channel;
@@ -118,6 +119,17 @@ pub enum Error {
         object: String,
         /// The URI of the reference's file.
         reference: String,
+    },
+    /// Another writer took the location while a saved job was being changed.
+    #[error(
+        "a run or another command has just taken over job {job:?} in {uri}, and may lack the \
+         change; repeat it in that run, or after its end"
+    )]
+    Overtaken {
+        /// The job's name.
+        job: String,
+        /// The location.
+        uri: String,
     },
     /// An operation on the directory or bucket failed.
     #[error("{object}: {problem}")]

@@ -31,7 +31,9 @@ pub struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(queue: &v1::TaskQueueView) -> Option<Self> {
+    /// Returns `None` unless `queue` is that of a stream.
+    #[must_use]
+    pub fn new(queue: &v1::TaskQueueView) -> Option<Self> {
         let view = queue.stream.as_ref()?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Some(Self {

@@ -195,3 +195,29 @@ async fn pin_stops_a_deletion_that_was_planned_before_it() {
     repository.delete_all(JOB, &[name(1)]).await.unwrap();
     repository.manifest(JOB, &name(1)).await.unwrap();
 }
+
+#[tokio::test]
+async fn amendment_has_the_weights_and_outlives_a_late_save() {
+    let location = Location::new();
+    let repository = &location.repository;
+    let old = location.ownership("a", Takeover::FreshStart).await;
+    location.save(&old, &[1, 2]).await;
+    let refuse = |_: &mut Manifest| Err(Error::Missing("stream".into()));
+    repository.amend(JOB, None, 5, refuse).await.unwrap_err();
+    assert_eq!(repository.newest_ownership(JOB).await.unwrap().as_ref(), Some(&old));
+
+    let change = |manifest: &mut Manifest| {
+        manifest.properties.insert("changed".into(), "yes".into());
+        Ok::<_, Error>(())
+    };
+    let amended = repository.amend(JOB, None, 5, change).await.unwrap();
+    location.save(&old, &[9]).await;
+    let latest = repository.latest(JOB).await.unwrap().manifest;
+    assert_eq!((&latest.checkpoint, &latest.chain), (&amended, &vec![name(2)]));
+    assert!(latest.properties.contains_key("changed"));
+    repository.verify(latest, |_, _| ()).await.unwrap();
+
+    // The clock of this machine is behind that of the late writer.
+    repository.amend(JOB, Some(&name(1)), 6, change).await.unwrap();
+    assert_eq!(location.history(None).await, [10, 1]);
+}

@@ -2,13 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{anyhow, bail};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::repository::{Latest, Repository};
 use downpour_checkpoint::store::{Access, Location, Store};
-use downpour_client::Coordinators;
-use downpour_core::id::JobId;
 use downpour_core::protocol::task_queue::StreamState;
 use serde::Serialize;
 
@@ -24,7 +22,10 @@ mod describe;
 mod list;
 mod restore;
 mod schedule;
+mod subject;
 mod verify;
+
+pub(super) use subject::Subject;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
@@ -34,8 +35,7 @@ pub(crate) enum Command {
     #[command(after_help = cancel::HELP)]
     Cancel(TargetArgs),
     /// Let model servers use the checkpoints that a quality limit withholds
-    #[command(after_help = accept::HELP)]
-    Accept(TargetArgs),
+    Accept(accept::Args),
     /// Configure periodic checkpoints for a job
     Schedule(schedule::Args),
     /// List the checkpoints in a directory or bucket
@@ -54,7 +54,7 @@ impl Command {
     pub(crate) async fn run(self, format: Format) -> anyhow::Result<()> {
         match self {
             Self::Create(args) => create::run(args, format).await,
-            Self::Accept(args) => accept::run(args, format).await,
+            Self::Accept(args) => Box::pin(accept::run(args, format)).await,
             Self::Cancel(args) => cancel::run(args, format).await,
             Self::Schedule(args) => schedule::run(args, format).await,
             Self::List(args) => list::run(args, format).await,
@@ -162,24 +162,6 @@ pub(super) async fn find_served(
         );
     }
     Ok((repository, served))
-}
-
-/// Saves an operator's change in the job's location, and returns the checkpoint's name.
-pub(super) async fn save_change(
-    coordinators: &Coordinators,
-    job: JobId,
-) -> anyhow::Result<Option<String>> {
-    const UNSAVED: &str = "the change applies, but is not saved; run `psctl checkpoint create`";
-    if coordinators.checkpoints(job).await?.0.schedule.is_none() {
-        print_status!("warning: the job has no checkpoint location, so the change is not saved");
-        return Ok(None);
-    }
-    let ended = coordinators
-        .take_checkpoint(job, "", true, create::CHECKPOINT_TIMEOUT)
-        .await
-        .context(UNSAVED)?;
-    ensure!(ended.error.is_empty(), "{UNSAVED}: {}", ended.error);
-    Ok(Some(ended.checkpoint))
 }
 
 async fn open(location: &Location) -> anyhow::Result<Repository> {

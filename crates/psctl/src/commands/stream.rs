@@ -2,15 +2,13 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Context as _, ensure};
-use downpour_core::id::JobId;
-use downpour_proto::status::Stream;
+use anyhow::ensure;
 use downpour_proto::v1;
 use downpour_proto::v1::change_stream_request::Change;
 use serde::Serialize;
 
-use super::job;
-use crate::cli::{Confirm, Connection, Exit, unix_ms};
+use super::checkpoint::Subject;
+use crate::cli::{Confirm, Exit, unix_ms};
 use crate::output::{self, Format, count};
 
 /// The last time that RFC 3339 can express.
@@ -26,6 +24,7 @@ pub(crate) enum Command {
 Examples:
   psctl stream skip ctr --from 2026-12-01T14:00:00Z --until 2026-12-01T15:00:00Z
   psctl stream skip ctr --from 2h --until now --dry-run
+  psctl stream skip ctr --from 2h --until now --checkpoints s3://models/ctr
 
 A record's time is its Kafka timestamp, or the time of its file or commit. Running workers apply \
 the range from their next task on. To undo records that are trained, restore a checkpoint first.")]
@@ -43,6 +42,7 @@ the range from their next task on. To undo records that are trained, restore a c
     #[command(after_help = "\
 Examples:
   psctl stream seek ctr now
+  psctl stream seek ctr now --checkpoints s3://models/ctr
   psctl stream seek ctr 2026-12-01T14:00:00Z --repeat
 
 Stop the workers first. Use this when records are gone or cannot be read.")]
@@ -64,14 +64,6 @@ Examples:
 
 Stop the workers first. The job keeps its position, and continues there if it returns.")]
     Leave(Target),
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct Subject {
-    /// Name of the job
-    job: String,
-    #[command(flatten)]
-    connection: Connection,
 }
 
 #[derive(Debug, clap::Args)]
@@ -115,15 +107,6 @@ impl Command {
     }
 }
 
-impl Subject {
-    async fn find(&self) -> anyhow::Result<(JobId, Stream)> {
-        let cluster = self.connection.cluster().await?;
-        let job = job::find(&cluster, &self.job)?;
-        let none = || format!("job {:?} reads no stream; start a worker on one", self.job);
-        Ok((JobId(job.job), job.stream.clone().with_context(none)?))
-    }
-}
-
 fn time(unix_ms: u64) -> String {
     let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX));
     humantime::format_rfc3339_seconds(time).to_string()
@@ -134,7 +117,7 @@ fn span(range: &v1::TimeRange) -> String {
 }
 
 async fn show(subject: &Subject, format: Format) -> anyhow::Result<()> {
-    let (_, stream) = subject.find().await?;
+    let stream = subject.find().await?.stream;
     output::properties(format, &stream, |stream| {
         let mut lines = vec![
             ("Untrained records", count(stream.lag_records)),
@@ -152,16 +135,12 @@ async fn show(subject: &Subject, format: Format) -> anyhow::Result<()> {
 
 async fn apply(target: Target, change: Change, format: Format) -> anyhow::Result<()> {
     let Target { subject, confirm: Confirm { dry_run, .. } } = target;
-    let coordinators = subject.connection.coordinators()?;
-    let (id, before) = subject.find().await?;
-    let request = v1::ChangeStreamRequest { job: id.0, change: Some(change), dry_run };
-    coordinators.change_stream(request).await?;
-    let mut checkpoint = None;
+    let job = subject.find().await?;
+    let checkpoint = job.change(change, dry_run).await?;
     if dry_run {
         print_status!("job {} was not changed, because of --dry-run", subject.job);
-    } else {
-        checkpoint = super::checkpoint::save_change(&coordinators, id).await?;
     }
+    let before = job.stream;
     let (change, dropped_records) = match change {
         Change::Skip(range) => (format!("skip {}", span(&range)), 0),
         Change::SeekMs(at) | Change::RewindMs(at) => {

@@ -13,10 +13,10 @@ use downpour_core::id::{JobId, ShardId};
 use downpour_proto::v1;
 use serde::Serialize;
 
-use super::CheckpointSelector;
+use super::{CheckpointSelector, subject};
 use crate::cli::Connection;
 use crate::commands::job::delete;
-use crate::output::{self, Format, count};
+use crate::output::{self, Change, Format, count};
 use crate::progress::Progress;
 use crate::signals::Signals;
 
@@ -27,6 +27,7 @@ Examples:
   psctl checkpoint restore s3://models/ctr ctr --as ctr-old --checkpoint 20261121T201500-123-0badcafe
   psctl checkpoint restore s3://models/ctr ctr --replace
   psctl checkpoint restore s3://models/ctr ctr --shards 256
+  psctl checkpoint restore s3://models/ctr ctr --no-cluster
 
 With a quality limit, the default is the last approved checkpoint.
 
@@ -46,6 +47,9 @@ pub(crate) struct Args {
     /// Replace an existing job with the same name
     #[arg(long)]
     replace: bool,
+    /// Only make this the model that the next run resumes, after the job's run has ended
+    #[arg(long, conflicts_with_all = ["name", "replicas", "shards"])]
+    no_cluster: bool,
     /// Do not prompt before replacing a job
     #[arg(long, short)]
     yes: bool,
@@ -159,12 +163,34 @@ struct RestoreResult {
     seconds: f64,
 }
 
+/// Makes a copy of `manifest` the current model of its location.
+async fn restore_in_location(
+    repository: &Repository,
+    manifest: Manifest,
+    format: Format,
+) -> anyhow::Result<()> {
+    // The copy must record the approval, because the checkpoints that have it are abandoned.
+    let is_approved = repository.was_approved_later(&manifest).await?
+        && manifest.stream().is_some_and(|stream| stream.quality.breach.is_none());
+    let change = |copy: &mut Manifest| if is_approved { subject::approve(copy) } else { Ok(()) };
+    let Manifest { job, checkpoint, .. } = manifest;
+    subject::amend(repository, &job.name, Some(&checkpoint), change).await?;
+    print_status!("job {:?} has the model and the position of {checkpoint} again", job.name);
+    let name = checkpoint.to_string();
+    let restored =
+        Change { noun: "checkpoint", name, verb: "restore", changed: true, dry_run: false };
+    output::changed(format, &restored)
+}
+
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let started = Instant::now();
     let coordinators = args.connection.coordinators()?;
     // Read the checkpoint here too, to report problems before anything is replaced.
     let CheckpointSelector { from, job, checkpoint } = &args.selector;
     let (repository, manifest) = super::find_approved(from, job, checkpoint.as_deref()).await?;
+    if args.no_cluster {
+        return Box::pin(restore_in_location(&repository, manifest, format)).await;
+    }
     let checkpoint = manifest.checkpoint.to_string();
     if args.shards.is_some_and(|shards| shards != manifest.job.shards) {
         check_other_shards(&repository, &manifest).await?;
