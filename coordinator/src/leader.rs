@@ -7,6 +7,7 @@ mod failure_detector;
 pub(crate) mod keyed_tasks;
 pub mod learners;
 pub mod liveness;
+mod network_check;
 pub mod nonfinite;
 pub(crate) mod ownership;
 pub mod placer;

@@ -40,6 +40,7 @@ mod locations;
 pub mod lost;
 pub mod members;
 pub mod moves;
+mod network_check;
 mod nodes;
 mod optimizers;
 mod requests;

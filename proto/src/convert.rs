@@ -6,6 +6,7 @@ pub mod clock;
 pub mod delta;
 pub mod lifecycle;
 mod marks;
+mod network_check;
 pub mod progress;
 mod reshard;
 mod storage;
@@ -18,7 +19,7 @@ mod variable;
 use std::collections::BTreeSet;
 
 use downpour_core::cluster::checkpoint::{
-    BarrierState, CheckpointSpec, Hold, JobRequests, RestoreSpec, Rollback,
+    BarrierState, CheckpointSpec, Hold, JobRequests, NetworkCheck, RestoreSpec, Rollback,
 };
 use downpour_core::cluster::view::{Admission, JobView, NodeView};
 use downpour_core::id::{
@@ -443,6 +444,7 @@ pub fn job_view<'a>(
         attachments: (!is_default(&view.requests.attachments))
             .then(|| (&view.requests.attachments).into()),
         checkpoint: view.requests.checkpoint.as_ref().map(Into::into),
+        network_check: v1::NetworkCheck::from(view.requests.network_check).into(),
         reshard: view.requests.reshard.as_ref().map(Into::into),
         resharded_by: view.requests.resharded_by.clone(),
         restore: view.requests.restore.as_ref().map(Into::into),
@@ -467,6 +469,7 @@ impl TryFrom<v1::JobView> for JobView {
         if view.job == 0 {
             return Err(Invalid::new("job", "is required"));
         }
+        let network_check = NetworkCheck::from(view.network_check());
         let spec: JobSpec = required("spec", view.spec)?.try_into()?;
         if view.shards.len() != spec.shards as usize {
             return Err(Invalid::new("shards", "must have one route for each shard of the job"));
@@ -490,6 +493,7 @@ impl TryFrom<v1::JobView> for JobView {
             requests: JobRequests {
                 attachments: view.attachments.unwrap_or_default().try_into()?,
                 checkpoint: view.checkpoint.map(Into::into),
+                network_check,
                 reshard: view.reshard.map(TryInto::try_into).transpose()?,
                 resharded_by: view.resharded_by,
                 restore: view.restore.map(Into::into),
@@ -731,6 +735,7 @@ mod tests {
             shards: vec![route, lost],
             sessions: ClosedSessions { high_water: 9, open: [SessionId(4)].into() },
             requests: JobRequests {
+                network_check: NetworkCheck::Requested,
                 paused: true,
                 holds: vec![Hold { session: SessionId(4), number: 1 }],
                 evicted: vec![SessionId(8)],

@@ -14,6 +14,7 @@ from typing import Literal, NoReturn
 
 from downpour import _native, _torchrun
 from downpour._base import _check, _environment, _signals
+from downpour._export._stored import verify as verify_network
 from downpour._job import Job
 from downpour._native import Job as NativeJob
 from downpour._programs import LAUNCHER
@@ -346,7 +347,7 @@ class Cluster:
             is_on_this_machine=self._native.is_on_this_machine(),
             trained=self._trained,
         )
-        worker = Worker(session)
+        worker = Worker(session, verify_network)
         handle = _Handle(Job(worker), worker, self, self._is_local)
         with _lock:
             self._jobs = [other for other in self._jobs if not other.job.closed] + [handle]

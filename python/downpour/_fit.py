@@ -15,9 +15,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from downpour import _export
 from downpour._base import _check, _gpu, _torch_private
 from downpour._evaluation import _outputs
+from downpour._export._stored import storing_network
 from downpour._training import _precision, _wrappers
 from downpour._training._compiled import CompiledLoss, CompileSource, Method
 from downpour._training._groups import DenseSource
@@ -140,7 +140,7 @@ def fit(
             worker.session.name,
             _EPOCHS_MAX,
         )
-    has_network = loader.is_left_behind and model.native.graph_fingerprint() is not None
+    has_network = loader.is_left_behind and model.native.graph() is not None
     if model.batch is None and not isinstance(data, Stream) and not has_network:
         # An earlier run or the other workers have done all the work, but an export needs a batch.
         with suppress(DataError) if loader.is_left_behind else nullcontext():
@@ -153,7 +153,7 @@ def _batches(worker: Worker, loader: Loader, is_first: bool) -> Generator[Batch,
     """Iterates over a loader. `is_first` is false if a failed loop has already taken a step."""
     with closing(iter(loader)) as read:
         stores_network = is_first and isinstance(loader.source, Stream)
-        yield from _export.storing_network(worker, read) if stores_network else read
+        yield from storing_network(worker.require_model(), read) if stores_network else read
 
 
 def _move(module: torch.nn.Module, device: torch.device) -> bool:

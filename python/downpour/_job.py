@@ -596,13 +596,14 @@ class Job:
             UsageError: The model has changed during the evaluation, or a process group without this
                 process is training it.
         """
-        self._worker.require_model()
+        model = self._worker.require_model()
         if shared and predict is not None and not isinstance(shared, str):
             raise ValueError(
                 "shared=True cannot tell whether all workers pass the same `predict`; give that "
                 'function a name, as in shared="logits"'
             )
         loader = self.loader(data, schema, batch_size, train=False, progress=progress)
+        model.network.check_if_trained()
         retrieval = _retrieval.Options(items, exclude, item_feature)
         return _evaluate.evaluate(
             self._worker, loader, retrieval, predict, outputs, k, bool(sampled), shared=shared

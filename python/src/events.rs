@@ -13,6 +13,7 @@ use crate::staging::Pulled;
 pub(crate) enum Event {
     Step(Box<Loaded>),
     Validate(ValidationDue),
+    Idle,
     End(Box<LoopEnd>),
 }
 
@@ -21,6 +22,7 @@ impl Event {
         match self {
             Self::Step(loaded) => loaded.into_arrays(py)?.into_bound_py_any(py),
             Self::Validate(due) => due.into_bound_py_any(py),
+            Self::Idle => Ok(py.None().into_bound(py)),
             Self::End(end) => (*end).into_bound_py_any(py),
         }
     }

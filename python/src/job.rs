@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use downpour_core::cluster::checkpoint::NetworkCheck;
 use downpour_engine::batch::{Selection, TableGradient};
 use downpour_engine::{
     self as engine, CancellationToken, Computation, DenseValues, Error, Failure, Found, Lookup,
@@ -688,9 +689,39 @@ impl Job {
         self.with_job(py, |job| job.model_record().withdraw_graph())
     }
 
-    /// Returns the fingerprint of the model from which the stored network was made, if it is known.
-    fn graph_fingerprint(&self, py: Python<'_>) -> PyResult<Option<String>> {
-        self.with_job(py, |job| Ok(job.model_record().graph()?.and_then(|graph| graph.fingerprint)))
+    /// Returns the stored network as JSON.
+    fn graph(&self, py: Python<'_>) -> PyResult<Option<String>> {
+        self.with_job(py, |job| {
+            let graph = job.model_record().graph()?;
+            graph.as_ref().map(serde_json::to_string).transpose().map_err(usage)
+        })
+    }
+
+    fn graph_name(&self, py: Python<'_>) -> PyResult<Option<String>> {
+        self.with_job(py, |job| job.model_record().graph_name())
+    }
+
+    /// Returns the state of the network's check. Every step asks, so this does not block.
+    fn network_check(&self, py: Python<'_>) -> PyResult<&'static str> {
+        Ok(match self.0.get(py)?.job.model_record().network_check() {
+            NetworkCheck::Unneeded => "unneeded",
+            NetworkCheck::Current => "current",
+            NetworkCheck::Outdated => "outdated",
+            NetworkCheck::Requested => "requested",
+            NetworkCheck::Running => "running",
+        })
+    }
+
+    fn outdate_network_check(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_job(py, |job| job.model_record().outdate_network_check())
+    }
+
+    fn begin_network_check(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_job(py, |job| job.model_record().begin_network_check())
+    }
+
+    fn end_network_check(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_job(py, |job| job.model_record().end_network_check())
     }
 
     /// Returns true if the job stores a network for which the user gave arguments.

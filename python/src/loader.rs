@@ -128,6 +128,7 @@ impl Running {
                     Ok(Received::Validate { held }) => {
                         Ok(Event::Validate(ValidationDue::new(steps.sharing(), held)))
                     }
+                    Ok(Received::Idle) => Ok(Event::Idle),
                     Ok(Received::End) => {
                         if is_pass {
                             shared.passes.lock().complete();
@@ -296,7 +297,7 @@ impl Loop {
         })
     }
 
-    /// Returns a step, a validation that is due, or the end. See
+    /// Returns a step, a validation that is due, the end, or `None` if the loop is idle. See
     /// [`StepState::receive`](downpour_engine::StepState::receive).
     fn receive<'py>(
         &self,

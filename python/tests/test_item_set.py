@@ -65,7 +65,7 @@ def write_days(folder, frame, first=0):
 @pytest.mark.parametrize("mode", ["async", "sync", "stream"])
 def test_workers_share_counts_and_the_latest_rows(cluster, job, tmp_path, monkeypatch, mode):
     # Converting the network in two threads at once is not supported by PyTorch.
-    monkeypatch.setattr("downpour._export._store_for_followers", lambda worker: None)
+    monkeypatch.setattr("downpour._export._stored._convert_and_store", lambda model: None)
     job.consistency = "sync" if mode == "sync" else "async"
     write_days(tmp_path, sales(2000))
 

@@ -26,7 +26,6 @@ from exactly_once import SCHEMA
 from test_streams import CLICKS, Clicks, Folder, count
 
 import downpour
-from downpour._training import _network
 from downpour.errors import DataError, UsageError
 
 
@@ -383,35 +382,11 @@ def test_an_export_scores_all_rows_and_notices_another_network(job, tmp_path, ca
     assert np.sign(np.asarray(scores) - 0.5).tolist() == [1, 0, -1, 0]
     for finish in (torch.clone, torch.neg):
         job.fit(Clicks(job, finish), rows, schema, outputs="logits")
-        assert ("layers or code differ" in caplog.text) == (finish is torch.neg)
+        assert ("computes something else" in caplog.text) == (finish is torch.neg)
     with pytest.raises(DataError, match="meets the schema's `where`"):
         list(job.loader(rows, schema | {"where": "day > 2"}))
     with pytest.raises(UsageError, match=r"`key\.missing` was"):
         list(job.loader(rows, schema | {"column": [column | {"missing": []}]}))
-
-
-def test_a_fingerprint_ignores_dropout_and_compilation():
-    def fingerprint(activation, rate, wrap=lambda model: model):
-        return _network.fingerprint(wrap(torch.nn.Sequential(activation, torch.nn.Dropout(rate))))
-
-    assert fingerprint(torch.nn.ReLU(), 0.1) == fingerprint(torch.nn.ReLU(), 0.2, torch.compile)
-    assert fingerprint(torch.nn.ReLU(), 0.1) != fingerprint(torch.nn.Tanh(), 0.1)
-    assert fingerprint(torch.nn.ELU(1.0), 0.1) != fingerprint(torch.nn.ELU(2.0), 0.1)
-
-
-def test_a_fingerprint_covers_the_functions_that_a_model_calls(tmp_path):
-    def fingerprint(factor):
-        path = tmp_path / f"model_{factor}.py"
-        path.write_text(
-            f"import torch\nFACTOR = {factor}.0\n"
-            "@torch.no_grad()\ndef scale(x): return FACTOR * x\n"
-            "class Model(torch.nn.Module):\n def forward(self, xs): return [scale(x) for x in xs]"
-        )
-        names = {"__name__": "model"}
-        exec(compile(path.read_text(), path, "exec"), names)
-        return _network.fingerprint(names["Model"]())
-
-    assert fingerprint(2) == fingerprint(2) != fingerprint(3)
 
 
 def test_the_limit_judges_evaluation_mode(cluster, job, folder):

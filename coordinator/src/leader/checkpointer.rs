@@ -24,7 +24,7 @@ use tracing::{info, warn};
 
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::liveness::Liveness;
-use crate::leader::{ownership, reshard};
+use crate::leader::{network_check, ownership, reshard};
 use crate::raft::{Error as RaftError, Handle, unix_ms};
 use crate::state::checkpoints::missing;
 use crate::state::command::Body;
@@ -484,7 +484,15 @@ pub async fn begin(
     request: StartRequest<'_>,
 ) -> Result<(CheckpointName, u32), Failure> {
     let StartRequest { uri, incremental, nonce, clock, barrier_timeout_ms, shards } = request;
-    let cluster = handle.read().await?;
+    // A request that will be rejected, or that is a retry, must not cause a check.
+    let may_begin = handle.read().await?.job(id).is_some_and(|job| {
+        let is_new = job.find_by_nonce(nonce).is_none();
+        is_new && job.check_may_begin_checkpoint(barrier_timeout_ms > 0).is_ok()
+    });
+    if may_begin {
+        Box::pin(network_check::wait(handle, id)).await?;
+    }
+    let cluster = handle.cluster();
     let job = cluster.job(id).ok_or(Failure::NoJob(id))?;
     if let Some(begun) = job.find_by_nonce(nonce) {
         return Ok(begun);

@@ -54,6 +54,7 @@ impl State {
 
     /// Updates the view after a change of the job's properties, sessions or open checkpoint.
     pub(super) fn reconcile_attachments(&mut self, id: JobId) {
+        self.publish_network_check(id);
         let version = self.cluster.version;
         let Some(job) = self.cluster.job(id) else { return };
         let referenced = AttachmentName::among(job.properties.values());

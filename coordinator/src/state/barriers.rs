@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use downpour_checkpoint::manifest::DENSE_HOLDER_PROPERTY;
-use downpour_core::cluster::checkpoint::BarrierState;
+use downpour_core::cluster::checkpoint::{BarrierState, NetworkCheck};
 use downpour_core::id::{JobId, SessionId};
 use downpour_core::protocol::consistency::Consistency;
 use downpour_proto::convert::lifecycle::claim_records;
@@ -101,7 +101,8 @@ impl Cluster {
             value: value.clone(),
         };
         open.initialized = initialized.map(|(variable, _)| variable.0).collect();
-        open.properties = job.properties.iter().map(property).collect();
+        let saved = job.properties.iter().filter(|(key, _)| *key != NetworkCheck::PROPERTY);
+        open.properties = saved.map(property).collect();
         open.consistency = (job.view.consistency != Consistency::default())
             .then(|| v1::Consistency::from(&job.view.consistency));
         open.claims = claim_records(&job.claims.without_claimants());

@@ -33,6 +33,7 @@ mod step;
 mod step_state;
 mod traces;
 mod validation;
+mod wakeup;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -83,6 +84,7 @@ pub use step::{DeferredPush, DenseWeights, Step};
 pub use step_state::{Computation, DenseValues, Found, Lookup, Received, StepState};
 use validation::Validator;
 pub use validation::{Event, ValidationSummary};
+use wakeup::Wakeup;
 
 /// A builder for a training loop, returned by [`Job::train`].
 #[must_use = "call `start`"]
@@ -394,6 +396,7 @@ pub struct Steps {
     reporter: Reporter,
     clock: u64,
     waited: Duration,
+    wakeup: Wakeup,
 }
 
 impl Steps {
@@ -524,11 +527,12 @@ impl Steps {
             clock: start_position.clock,
             start_position,
             waited: Duration::ZERO,
+            wakeup: Wakeup::Off,
         })
     }
 
     /// Waits for the next step. Returns [`Event::Validate`] for any change of the job's validation
-    /// state.
+    /// state, and for a [`Wakeup`].
     fn wait_for_event(&mut self) -> Result<Option<Event>> {
         if self.open() >= self.open_max {
             return Err(Error::usage(format!(
@@ -567,6 +571,8 @@ impl Steps {
         let wait_start = Instant::now();
         let validator = self.validator.as_ref();
         let mut change = None;
+        let may_wake = self.wakeup != Wakeup::Off;
+        let mut is_woken = false;
         let loaded = self.job.cluster().block_on(async {
             tokio::select! {
                 biased;
@@ -576,12 +582,21 @@ impl Steps {
                     change = Some(shared);
                     Ok(None)
                 }
+                () = wakeup::check_requested(self.job.session()), if may_wake => {
+                    is_woken = true;
+                    Ok(None)
+                }
                 // The next step depends on an open one, so waiting would deadlock.
                 Ok(blocker) = blocker.wait_for(|blocker| *blocker != Blocker::None), if open => Err(open_step_error(*blocker)),
             }
         })??;
         if let Some((validator, shared)) = self.validator.as_mut().zip(change) {
             validator.assist(shared);
+            self.waited += wait_start.elapsed();
+            return Ok(Some(Event::Validate));
+        }
+        if is_woken {
+            self.wakeup = Wakeup::Woken;
             self.waited += wait_start.elapsed();
             return Ok(Some(Event::Validate));
         }

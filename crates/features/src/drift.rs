@@ -189,7 +189,7 @@ impl Tally {
         counts.for_each(|(count, other)| *count += other);
         let lengths = self.lengths.iter_mut().flatten().zip(other.lengths.iter().flatten());
         lengths.for_each(|(count, other)| *count += other);
-        self.add_lookups(&other.lookups);
+        self.add_lookups(other.lookups.iter().copied());
     }
 
     /// Forgets all rows.
@@ -200,7 +200,7 @@ impl Tally {
         self.lookups.fill((0, 0));
     }
 
-    fn add_lookups(&mut self, lookups: &[Lookups]) {
+    fn add_lookups(&mut self, lookups: impl Iterator<Item = Lookups>) {
         for (sum, (keys, unseen)) in self.lookups.iter_mut().zip(lookups) {
             *sum = (sum.0 + keys, sum.1 + unseen);
         }
@@ -286,12 +286,14 @@ impl Profile {
         let new = |name: &str, at| Histogram { name: name.into(), at, ..Histogram::default() };
         let numbers = schema.numbers().iter().enumerate().filter_map(|(at, number)| {
             let (index, length) = number.element.unwrap_or((0, 1));
-            (index == 0).then(|| new(&number.column, at..at + length as usize))
+            let is_counted = index == 0 && schema.uses_number(number);
+            is_counted.then(|| new(&number.column, at..at + length as usize))
         });
+        let features = features.enumerate().filter(|(_, name)| schema.uses_feature(name));
         let mut profile = Self {
             rows: 0,
             effective_rows: 0.0,
-            features: features.enumerate().map(|(at, name)| new(name, at..at + 1)).collect(),
+            features: features.map(|(at, name)| new(name, at..at + 1)).collect(),
             numbers: numbers.collect(),
             scores: scores.map(|(at, name)| new(name, at..at + 1)).collect(),
         };
@@ -389,7 +391,8 @@ impl Profile {
         tally: &mut Tally,
     ) {
         tally.rows += batches.iter().map(|batch| batch.rows() as u64).sum::<u64>();
-        tally.add_lookups(lookups);
+        let of_feature = |feature: &Histogram| lookups.get(feature.at.start).copied();
+        tally.add_lookups(self.features.iter().map_while(of_feature));
         let mut all = tally.counts.iter_mut();
         for ((feature, counts), lengths) in
             self.features.iter().zip(&mut all).zip(&mut tally.lengths)

@@ -88,8 +88,12 @@ impl Encoder {
                 let mut lists = Keys::default();
                 rows.keys(&Feature { max_len, ..feature.clone() }, &mut lists)?;
                 target.split(&lists, &mut out.features);
-            } else if !self.schema.is_target(index) {
+            } else if self.schema.reads_feature(index) {
                 rows.keys(feature, &mut out.features[index])?;
+            } else if !self.schema.is_target(index) {
+                for _ in 0..rows.count() {
+                    out.features[index].end_row();
+                }
             }
         }
         rows.numbers(&mut out.numbers, &mut out.missing_numbers)?;
@@ -225,6 +229,9 @@ impl<'a> Rows<'a> {
         for (j, number) in self.encoder.schema.numbers().iter().enumerate() {
             let name = &number.column;
             match number.element {
+                _ if !self.encoder.schema.uses_number(number) => {
+                    out[start..].chunks_mut(width).for_each(|row| row[j] = f32::NAN);
+                }
                 None => {
                     self.column(name)?.numbers(&mut values).map_err(self.row_fault(name))?;
                     let inputs = out[start..].iter_mut().skip(j).step_by(width);

@@ -24,6 +24,6 @@ pub use error::{Error, Result, did_you_mean};
 pub use schema::{
     Bucket, BucketSpec, ColumnSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec,
     Label, LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, SamplingCheck,
-    SamplingRate, Schema, Source, Spec, Transform,
+    SamplingRate, Schema, Source, Spec, Transform, UnusedInputs,
 };
 pub use split::{Chunk, Part, Split, delimited_field};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use downpour_features::{SamplingRate, Spec};
+use downpour_features::{SamplingRate, Spec, UnusedInputs};
 use serde::{Deserialize, Serialize};
 
 /// A dense network that can take the weights of any checkpoint of its job.
@@ -38,9 +38,22 @@ pub struct Graph {
     /// Why a prediction may be of the wrong kind. Every export of the graph repeats this warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub doubt: Option<String>,
-    /// A hash of the Python model's layers and code, by which a worker notices that it has another.
+    /// What the Python model computed when it was converted. A worker that cannot repeat the
+    /// export's call, because it lacks its `predict` function, compares its model with this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fingerprint: Option<String>,
+    pub response: Option<Response>,
+    /// The inputs of the schema on which no prediction depends.
+    #[serde(default, skip_serializing_if = "UnusedInputs::is_empty")]
+    pub unused: UnusedInputs,
+}
+
+/// The results of a Python model's `forward` for synthetic weights, rows and arguments.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Response {
+    /// The kinds and shapes of the arguments. Only the results for equal ones are comparable.
+    pub arguments: String,
+    /// The first values of each result.
+    pub results: Vec<Vec<f32>>,
 }
 
 impl Graph {

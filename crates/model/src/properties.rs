@@ -20,6 +20,7 @@ use downpour_checkpoint::manifest::{
 };
 use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::attachment::AttachmentName;
+use downpour_core::cluster::checkpoint::NetworkCheck;
 use downpour_features::drift::InputProfile;
 use downpour_proto::v1;
 use serde::Serialize;
@@ -80,6 +81,8 @@ pub static BEST_VALIDATION: Property<String> = Property::plain(BEST_PROPERTY);
 /// The session of rank 0 of a process group, from before the group's first step until it has stored
 /// its dense weights. The coordinators take no checkpoint meanwhile.
 pub static DENSE_HOLDER: Property<u64> = Property::plain(DENSE_HOLDER_PROPERTY);
+/// Whether [`GRAPH`] must be compared with the workers' model. See [`NetworkCheck::PROPERTY`].
+pub static NETWORK_CHECK: Property<String> = Property::plain(NetworkCheck::PROPERTY);
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Property<u64> = Property::plain("last-import");
 

@@ -151,6 +151,9 @@ impl Feed {
             }
             Source::Rows { parts } => parts,
         };
+        let is_used = |index: usize| {
+            schema.features().get(index).is_none_or(|feature| schema.uses_feature(&feature.name))
+        };
         let mut lookups = Vec::new();
         let mut start = 0;
         for Part { table, features, pool, weighted, padding } in parts {
@@ -158,8 +161,11 @@ impl Feed {
                 find(features.as_ref().filter(|names| !names.is_empty()).ok_or(COMPUTED)?)?;
             let found = tables.iter().position(|candidate| candidate.name == *table);
             let table = found.ok_or_else(|| format!("uses no table {table:?}"))?;
-            let mut add = |features, combine, rows: usize| {
-                lookups.push(Lookup { table, features, combine, padding: *padding, start });
+            let mut add = |features: Vec<usize>, combine, rows: usize| {
+                // The rows of an unused feature stay zeros.
+                if features.iter().copied().any(is_used) {
+                    lookups.push(Lookup { table, features, combine, padding: *padding, start });
+                }
                 start += rows * tables[table].dim;
             };
             let pooled = |pooling| Combine::Pool { pooling, weighted: *weighted };

@@ -216,6 +216,7 @@ impl Predictor {
         };
         (a.features(), &a.spec().missing, numbers(a), self.outputs())
             == (b.features(), &b.spec().missing, numbers(b), other.outputs())
+            && self.columns() == other.columns()
             && a.missing_by_column() == b.missing_by_column()
             && self.profile.fits(&other.profile)
     }

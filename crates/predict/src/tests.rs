@@ -248,6 +248,28 @@ async fn model_that_cannot_score_exports_only_its_weights() {
 }
 
 #[tokio::test]
+async fn unused_inputs_need_no_columns_and_do_not_drift() {
+    let fixture = Fixture::new().await;
+    let (whole, _) = fixture.export("whole", Options::default()).await.unwrap();
+    let mut graph = testing::graph();
+    graph.unused.features.insert("user".into());
+    graph.unused.numbers.insert("price".into());
+    let options = Options { graph: Some(graph), ..Options::default() };
+    let (model, _) = fixture.export("model", options).await.unwrap();
+    assert_eq!(Vec::from_iter(model.columns().iter().map(|column| &column.name)), ["tags"]);
+    assert!(!model.has_interface_of(&whole));
+
+    let tags = batch(SAMPLES).project(&[1]).unwrap();
+    let blank = Vec::from_iter(SAMPLES.iter().map(|sample| (None, sample.1, None)));
+    assert_eq!(model.predict(&tags).unwrap(), whole.predict(&batch(&blank)).unwrap());
+    let mut tally = model.tally();
+    model.run_and_count(&[&model.encode(&tags).unwrap()], &mut tally).unwrap();
+    let drifts = model.report(&tally).features;
+    let counted = Vec::from_iter(drifts.iter().map(|drift| (drift.name.as_str(), drift.keys)));
+    assert_eq!(counted, [("tags", 5)]);
+}
+
+#[tokio::test]
 async fn follower_scores_like_a_fresh_export() {
     for rows in [RowType::F32, RowType::Int8] {
         let mut fixture = Fixture::new().await;

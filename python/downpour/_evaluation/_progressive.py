@@ -113,6 +113,7 @@ class ProgressiveValidation:
     def _withdraw_network(self) -> None:
         # A network that was converted without arguments has the same wrong kind.
         if not self._model.native.has_custom_graph():
+            self._model.network.may_convert = False
             self._model.native.withdraw_graph()
             _log.warning("the job stores no network until job.export gets `outputs`")
 

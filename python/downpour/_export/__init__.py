@@ -4,10 +4,9 @@ import json
 import logging
 import os
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from collections.abc import Callable
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import asdict, dataclass
-from itertools import islice
 from pathlib import Path
 from typing import NoReturn, TypedDict
 
@@ -15,17 +14,13 @@ from tqdm.auto import tqdm
 
 from downpour import _native
 from downpour._base import _check
-from downpour._export import _graph
-from downpour._training import _network
+from downpour._export import _stored
 from downpour._training._model import ExportArguments
 from downpour._training._worker import Worker
 from downpour.data import _signature
-from downpour.data._batch import Batch
-from downpour.errors import CheckpointError, ClusterError, DownpourError, UsageError
+from downpour.errors import CheckpointError, UsageError
 
 _log = logging.getLogger("downpour")
-
-_EXAMPLE_HINT = "pass `example` to job.export, and `predict` unless the model takes a Batch"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,20 +98,27 @@ def export(
         refresh()
     graph = None
     notes: dict[str, str] = {}
+    saving: AbstractContextManager[None] = nullcontext()
     if options.weights_only:
         _check_weights_only(given, options)
-    elif _has_example(worker) or given.has_any:
-        graph, notes = _convert(worker, given)
-        _store(worker, graph)
+    elif _stored.has_example(worker.model) or given.has_any:
+        model = worker.require_model()
+        graph, notes = _stored.convert(model, given)
+        with model.network.checking():
+            _stored.store(model, graph)
+        # The conversion has just compared the network with the model.
+        saving = model.network.suspended()
     # The system's temporary directory may be too small for a checkpoint.
     parents = Path(directory).parents if directory else ()
     parent = next((folder for folder in parents if folder.exists()), tempfile.gettempdir())
     with closing(_native.Scratch(str(parent))) as scratch:
         location = session.checkpoints or _native.Location(f"{scratch.path}/checkpoints").uri()
+        with saving:
+            checkpoint = options.checkpoint or save(location)
         source = {
             "location": location,
             "job": worker.session.native.name(),
-            "checkpoint": options.checkpoint or save(location),
+            "checkpoint": checkpoint,
             "is_named": options.checkpoint is not None,
         }
         target = {"path": directory or destination.uri(), "graph": graph}
@@ -129,57 +131,13 @@ def export(
     if graph is None and worker.model is not None and not options.weights_only:
         exported["warnings"].append(
             "the export has the network that the job stored earlier, because no loader has trained "
-            f"this model; if it has changed, {_EXAMPLE_HINT}"
+            f"this model; if it has changed, {_stored.EXAMPLE_HINT}"
         )
     signature = exported["signature"]
     _signature.adopt_sides(session.native, signature["sides"], signature["ids"])
     for warning in exported["warnings"]:
         _log.warning("%s", warning)
     return exported if graph is None else exported | {"predictions": notes}
-
-
-def storing_network(worker: Worker, batches: Iterable[Batch]) -> Iterator[Batch]:
-    """Yields the batches of a stream, and stores the network as soon as the model has an example.
-
-    A stream has no end at which to export, and a server that follows the job needs the network.
-    """
-    model = worker.require_model()
-    if _network.has_changed(model.native, model.fingerprint) and model.native.has_custom_graph():
-        raise UsageError(
-            "the model's layers or code differ from the network that an earlier job.export has "
-            "stored, which had arguments; export this model before it trains on the stream"
-        )
-    _network.withdraw_if_changed(model.native, model.fingerprint)
-    remaining = iter(batches)
-    if not _has_example(worker):
-        yield from islice(remaining, 1)
-    if _has_example(worker):
-        _store_for_followers(worker)
-    yield from remaining
-
-
-def _store_for_followers(worker: Worker) -> None:
-    if worker.require_model().exported is None and worker.session.native.has_custom_graph():
-        _log.warning(
-            "the job keeps the network of an earlier job.export, which had arguments; if the model "
-            "has changed since, export it again"
-        )
-        return
-    try:
-        graph, _ = _convert(worker, ExportArguments())
-    except ClusterError:
-        # This says nothing about the model, so the stored network stays.
-        raise
-    except Exception as error:
-        # Training does not need the network, but an earlier one may not fit the new weights.
-        worker.session.native.withdraw_graph()
-        _log.warning(
-            "the job has no network for `downpour-serve --follow` and `psctl export`, and a server "
-            "that has an earlier one stays at its version: %s",
-            error,
-        )
-    else:
-        _store(worker, graph)
 
 
 class _Progress:
@@ -215,51 +173,3 @@ def _check_weights_only(given: ExportArguments, options: Options) -> None:
     for name, value in zip(names, values, strict=True):
         if value is not None:
             raise ValueError(f"{name} needs the network, which weights_only=True leaves out")
-
-
-def _has_example(worker: Worker) -> bool:
-    model = worker.model
-    return model is not None and (model.batch is not None or model.exported is not None)
-
-
-def _convert(worker: Worker, given: ExportArguments) -> tuple[str, dict[str, str]]:
-    """Returns the model's network as JSON, and a sentence on each of its predictions."""
-    is_requested = given.has_any
-    model = worker.require_model()
-    earlier = model.exported or ExportArguments()
-    example, predict, outputs = given
-    if example is None:
-        example = earlier.example
-        predict = earlier.predict if predict is None else predict
-        outputs = earlier.outputs if outputs is None else outputs
-    if example is None:
-        if model.batch is None:
-            raise UsageError("`example` is required, because no loader has trained this model")
-        example = model.as_input(model.batch)
-    try:
-        with model.running_alone():
-            network, notes = _graph.build(model, example, predict, outputs)
-    except Exception as error:
-        if is_requested or model.exported or isinstance(error, (DownpourError, ImportError)):
-            raise
-        raise UsageError(
-            f"the model cannot be converted with a batch of its loader ({error}); {_EXAMPLE_HINT}"
-        ) from error
-    if is_requested:
-        model.exported = ExportArguments(example, predict, outputs)
-    automatic = isinstance(example, Batch) and predict is None and outputs is None
-    origin = {"automatic": automatic, "fingerprint": model.fingerprint}
-    return json.dumps(network | origin), notes
-
-
-def _store(worker: Worker, network: str) -> None:
-    """Stores the network with the job, or else removes an earlier one, which would be outdated."""
-    try:
-        worker.session.native.store_graph(network)
-    except DownpourError as error:
-        worker.session.native.withdraw_graph()
-        _log.warning(
-            "the network is not stored with the job, because %s; only job.export can export the "
-            "model, and `downpour-serve --follow` needs --model and `psctl model promote`",
-            error,
-        )

@@ -5,7 +5,6 @@ docs/reference/export-format.md describes its fields.
 
 import base64
 import logging
-import math
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -16,11 +15,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from downpour._evaluation import _outputs
-from downpour._export import _onnx, _predictions
+from downpour._export import _onnx, _predictions, _response, _unused
 from downpour._export._aliases import Aliases
 from downpour._export._columns import Input, derive_schema
 from downpour._export._ids import IdGraph
 from downpour._export._modes import evaluating
+from downpour._export._values import are_close, probe
 from downpour._training._model import AttachedModel
 from downpour.data._signature import Outputs
 from downpour.errors import UsageError
@@ -50,8 +50,9 @@ def build(
         reading = _outputs.Reading(
             model.native, model.module, dense.schema, outputs, predict is None
         )
+        calls: list[tuple[object, ...]] = []
         with reading.recording(checks_argument=True):
-            results = dense.record()
+            results = dense.record(calls)
         with dense.diagnosis.explaining():
             dense.arrange_lookups()
             dense.choose_fills()
@@ -75,6 +76,12 @@ def build(
         session.warn_of_nested_tensors()
         predictions, notes = _predictions.describe(reading, model, dense, results, outputs)
         check = session.check()
+        response = _response.measure(model, copies, [model.first_call, *calls[:1]])
+        unused = None
+        if dense.schema is not None:
+            dims = {name: rows.table.dim for name, rows in model.tables.items()}
+            graphs = [proto, *(ids.graphs if ids else ())]
+            unused = _unused.find(dense, dense.schema, graphs, dims)
     inputs = {name: source for name, source in dense.inputs.items() if name in session.used}
     weights = [name for name in session.used if name not in inputs]
     del proto.graph.input[len(inputs.keys() & session.names) :]
@@ -94,7 +101,8 @@ def build(
             inputs[name].description["parts"][0]["features"] = [feature]
     network["inputs"] = [{"name": name, **source.description} for name, source in inputs.items()]
     _refuse_unknown_inputs(inputs, dense.derives_schema or dense.batch is not None)
-    return network | ({"check": check} if check else {}), notes
+    optional = {"check": check, "response": response, "unused": unused}
+    return network | {name: value for name, value in optional.items() if value}, notes
 
 
 def _refuse_unknown_inputs(inputs: dict[str, Input], has_columns: bool) -> None:
@@ -113,16 +121,6 @@ def _refuse_unknown_inputs(inputs: dict[str, Input], has_columns: bool) -> None:
         raise UsageError(f"the export cannot score raw rows, because {'; '.join(causes)}. {fix}")
 
 
-def _probe(name: str, shape: tuple[int, ...], is_weight: bool) -> Tensor:
-    """Returns the synthetic values of `check`, as `downpour_predict::probe` does."""
-    count = math.prod(shape)
-    text = name.encode()
-    scale = math.sqrt(shape[0] / count) if is_weight and len(shape) > 1 else 0.5
-    values = np.sin(0.37 * len(text) + 1.7 * np.arange(count) + 0.013 * sum(text)) * scale
-    values += is_weight and name.endswith("running_var")
-    return torch.from_numpy(values.astype(np.float32).reshape(shape))
-
-
 class _Session:
     """The graph in ONNX Runtime, with the dense variables as inputs."""
 
@@ -137,9 +135,7 @@ class _Session:
         #: The inputs and variables of this graph and of the ID graph.
         self.used = dict.fromkeys(self.names + (ids.names if ids else []))
         self._example = dense.example()
-        tensors = [source.value for source in dense.inputs.values()] + list(dense.parameters())
-        is_half = any(tensor.dtype == torch.float16 for tensor in tensors)
-        self._tolerance = 1e-2 if is_half else 1e-3
+        self._tolerance = dense.tolerance
 
     def _run(self, values: Values) -> list[NDArray[np.float32]]:
         feed = {name: values[name].numpy() for name in self.names}
@@ -155,13 +151,7 @@ class _Session:
         return self._ids.with_rows(values) if self._ids else values
 
     def _agrees(self, values: Values, expected: list[Tensor], tolerance: float) -> bool:
-        for actual, tensor in zip(self._run(values), expected, strict=True):
-            actual = actual.ravel()
-            wanted = tensor.float().numpy().ravel()
-            limit = tolerance * np.abs(wanted[np.isfinite(wanted)]).max(initial=1e-2)
-            if len(actual) != len(wanted) or not np.allclose(actual, wanted, 0, limit, True):
-                return False
-        return True
+        return are_close(self._run(values), expected, tolerance)
 
     def verify(self, results: Values) -> None:
         """Compares the graph with the real model, also at other sizes and with other weights."""
@@ -251,7 +241,7 @@ class _Session:
 
     def _synthetic(self, size: int) -> Values:
         return {
-            name: _probe(name, tensor.shape, name in self.dense.variables)
+            name: probe(name, tensor.shape, name in self.dense.variables)
             if tensor.is_floating_point()
             else tensor
             for name, tensor in self._values(size).items()

@@ -26,7 +26,7 @@ _FLOAT_ID_LIMIT = 2**24
 _SHIFTS = (2**24 + 1, 2**31 + 1, 2**53 + 1, -1001)
 #: Rounding can change the order of nearly equal scores, and so this share of the IDs of a lookup
 #: that depends on rows.
-_ROUNDED_SHARE_MAX = 0.02
+ROUNDED_SHARE_MAX = 0.02
 
 
 class _Stage:
@@ -59,7 +59,7 @@ class _Stage:
 
     def tolerates(self, differs: Tensor) -> bool:
         """Returns whether rounding can explain that the marked IDs of a lookup differ."""
-        share = _ROUNDED_SHARE_MAX if self.reads_rows else 0
+        share = ROUNDED_SHARE_MAX if self.reads_rows else 0
         return int(differs.sum()) <= share * differs.numel()
 
     def describe(self) -> dict[str, object]:
@@ -81,6 +81,7 @@ class IdGraph:
         network: The part that computes the model's results. It gets further outputs.
 
     Attributes:
+        graphs: The ONNX model of each stage.
         names: The inputs and variables of all stages.
         features: The output that has the IDs of each of `lookups`, and of those that they need.
         complete: The integer arguments that cannot have missing values.
@@ -97,7 +98,8 @@ class IdGraph:
         for level in sorted(set(levels.values())):
             own = {name: output for name, output in self.features.items() if levels[name] == level}
             self._stages.append(_Stage(dense, whole, own))
-        _junctions.expose(whole, [*(stage.proto for stage in self._stages), network], dense.inputs)
+        self.graphs = [stage.proto for stage in self._stages]
+        _junctions.expose(whole, [*self.graphs, network], dense.inputs)
         self.names = list(dict.fromkeys(name for stage in self._stages for name in stage.names))
         used = {name for stage in self._stages for name in stage.used}
         arguments = [name for name in _columns(dense) if name in used and dense.derives_schema]

@@ -42,20 +42,20 @@ def _readers(graph: "GraphProto", inputs: Collection[str]) -> dict[str, set[str 
     computed: list[str] = []
     varying = set(inputs)
     for node in graph.node:
-        if sources := varying.intersection(_sources(node)):
+        if read := varying.intersection(sources(node)):
             results = [name for name in node.output if name]
             computed += results
             varying.update(results)
-            for source in sources:
+            for source in read:
                 readers[source].add(results[0])
     for value in graph.output:
         readers[value.name].add(None)
     return {name: readers[name] for name in computed}
 
 
-def _sources(node: "NodeProto") -> Iterator[str]:
+def sources(node: "NodeProto") -> Iterator[str]:
     """Yields the values that a node reads, also in the body of a loop or a branch."""
     yield from node.input
     for attribute in node.attribute:
         for inner in attribute.g.node:
-            yield from _sources(inner)
+            yield from sources(inner)

@@ -111,6 +111,9 @@ class _Batch(Batch):
             setattr(self, name, take(prefix + name, getattr(batch, name)))
         self.loss_weights = take(prefix + "loss_weights", batch.weights)
 
+    def original(self) -> Batch:
+        return self._batch
+
     def __getitem__(self, name: str) -> Tensor:
         keys: Tensor = self._take(f"{self._prefix}keys.{name}", self._batch[name], "keys", [name])
         return keys
@@ -139,6 +142,9 @@ class _Batch(Batch):
 class Dense(torch.nn.Module):
     """The model as a function of the tensors in `inputs`.
 
+    Args:
+        has_own_schema: Whether to ignore the job's schema, which an earlier export did not know.
+
     Attributes:
         schema: The schema whose features the inputs name, if they name any.
         batch: The example's `Batch`, if it has exactly one.
@@ -154,6 +160,7 @@ class Dense(torch.nn.Module):
         copies: Copies,
         example: object,
         predict: Callable[..., object] | None,
+        has_own_schema: bool = False,
     ) -> None:
         super().__init__()
         self.model = _wrappers.unwrapped(attached.module)
@@ -176,10 +183,11 @@ class Dense(torch.nn.Module):
                 self._arguments |= {f"{name}.{index}": item for index, item in enumerate(value)}
             else:
                 self._arguments[name] = value
-        leaves = pytree.tree_leaves(self._arguments, is_leaf=_is_ids)
+        leaves = pytree.tree_leaves(self._arguments, is_leaf=is_ids)
         batches = [leaf for leaf in leaves if isinstance(leaf, Batch)]
         self.batch = batch = batches[0] if len(batches) == 1 else None
-        self.schema = attached.session.schema or (None if batch is None else Schema(batch.spec))
+        trained = None if has_own_schema else attached.session.schema
+        self.schema = trained or (None if batch is None else Schema(batch.spec))
         self._has_schema = (
             batch is not None
             and self.schema is not None
@@ -203,6 +211,12 @@ class Dense(torch.nn.Module):
         self.diagnosis = Diagnosis()
         self.portable = Portable(copies, self.diagnosis, self.lengths)
         self.size = 0
+
+    @property
+    def tolerance(self) -> float:
+        """The relative difference that rounding may cause in a result. Call `record` first."""
+        tensors = [source.value for source in self.inputs.values()] + list(self.parameters())
+        return 1e-2 if any(tensor.dtype == torch.float16 for tensor in tensors) else 1e-3
 
     def _run(self, take: _Take, look_up: Callable[..., Tensor]) -> dict[str, Tensor]:
         """Calls the model. `take` supplies the parts of the example, and `look_up` the rows."""
@@ -234,7 +248,7 @@ class Dense(torch.nn.Module):
                 return nn.KeyedTensor(module.output_names, module.output_dims, rows)
             return rows
 
-        arguments = pytree.tree_map_with_path(part, self._arguments, is_leaf=_is_ids)
+        arguments = pytree.tree_map_with_path(part, self._arguments, is_leaf=is_ids)
         with intercepting(intercept), nullcontext() if self._is_fused else self.portable:
             result = self._predict[0](*arguments.values())
         if is_retrieval(result):
@@ -243,8 +257,12 @@ class Dense(torch.nn.Module):
         leaves = pytree.tree_flatten_with_path(result)[0]
         return {_name("output", path): leaf for path, leaf in leaves if leaf is not None}
 
-    def record(self) -> dict[str, Tensor]:
-        """Runs the real model on the example, fills `inputs`, and returns the model's outputs."""
+    def record(self, calls: list[tuple[object, ...]] | None = None) -> dict[str, Tensor]:
+        """Runs the real model on the example, fills `inputs`, and returns the model's outputs.
+
+        Args:
+            calls: Receives the arguments of each call of the model's own `forward`.
+        """
         handed: list[tuple[str, object]] = []
         ragged: set[str | None] = set()
         lookups: dict[str, Lookup] = {}
@@ -254,7 +272,7 @@ class Dense(torch.nn.Module):
         def take(
             name: str, value: object, kind: str = "argument", features: list[str] | None = None
         ) -> object:
-            if isinstance(value, _SETTING):
+            if isinstance(value, SETTING):
                 return value
             description: Description = {"kind": kind if self._has_schema else "argument"}
             if features and self._has_schema:
@@ -301,7 +319,12 @@ class Dense(torch.nn.Module):
             self.inputs[name] = Input(rows.detach(), description, [ids for _, ids in found])
             return rows
 
-        outputs = self._run(take, look_up)
+        def note_call(_: torch.nn.Module, args: tuple[object, ...]) -> None:
+            if calls is not None:
+                calls.append(pytree.tree_map_only(_Batch, _Batch.original, args))
+
+        with self.model.register_forward_pre_hook(note_call, prepend=True):
+            outputs = self._run(take, look_up)
         for name, given in handed:
             if isinstance(given, Tensor) and _torch_private.version(given):
                 raise UsageError(f"model cannot be exported, because it changes {name} in place")
@@ -322,9 +345,9 @@ class Dense(torch.nn.Module):
 
     def run_on_features(self, features: SparseFeatures) -> dict[str, Tensor] | None:
         """Runs the real model on other features. Returns `None` if the example has more inputs."""
-        for leaf in pytree.tree_leaves(self._arguments, is_leaf=_is_ids):
+        for leaf in pytree.tree_leaves(self._arguments, is_leaf=is_ids):
             is_replaceable = isinstance(leaf, SparseFeatures) and leaf.keys() == features.keys()
-            if not is_replaceable and not isinstance(leaf, _SETTING):
+            if not is_replaceable and not isinstance(leaf, SETTING):
                 return None
 
         def take(name: str, value: object) -> object:
@@ -408,7 +431,7 @@ class Dense(torch.nn.Module):
             self.inputs[name] = self.inputs[name]._replace(value=rows)
 
     def _take(self, given: Mapping[str, Tensor], name: str, value: object, *_: object) -> object:
-        if isinstance(value, _SETTING):
+        if isinstance(value, SETTING):
             return value
         if name not in given:
             return _Hidden(name)
@@ -591,7 +614,7 @@ class Dense(torch.nn.Module):
 
 
 #: Arguments that are the same for all samples, and become constants.
-_SETTING = (type(None), int, float, str)
+SETTING = (type(None), int, float, str)
 
 
 def _not_batched(name: str, line: str) -> UsageError:
@@ -628,7 +651,7 @@ def _is_same(argument: object, value: object) -> bool:
     )
 
 
-def _is_ids(value: object) -> bool:
+def is_ids(value: object) -> bool:
     """Returns True for lists of plain values and for objects that are like a KeyedJaggedTensor."""
     if isinstance(value, list | tuple):
         return not any(isinstance(leaf, Tensor | Batch) for leaf in pytree.tree_leaves(value))

@@ -21,6 +21,7 @@ from downpour._base._device import Download, Floats, Upload, floats
 from downpour._training import _packing, _wrappers
 from downpour._training._dense_optimizers import DenseOptimizers, Paths
 from downpour._training._mirror import DenseGroup, Mirror
+from downpour._training._network import NetworkChecks
 from downpour._training._owner import DenseOwner, stored_state
 from downpour._training._process_group import Meeting, Point, Ranks
 from downpour._training._session import Session
@@ -74,9 +75,11 @@ class GroupOwner(DenseOwner):
         paths: Paths,
         module: nn.Module,
         tables: Iterable[int],
+        network: NetworkChecks,
     ) -> None:
         super().__init__(session, optimizers, paths)
         self._module = module
+        self._network = network
         self.mirror = Mirror(None)
         stored = set(session.native.variables())
         self.mirror.add_tensors(_wrappers.unwrapped(module), tables, stored, {})
@@ -315,7 +318,7 @@ class GroupOwner(DenseOwner):
         if not self._has_request:
             return
         self._has_request = False
-        meeting = self._meet(Point.BETWEEN_STEPS, self.native.is_awaited())
+        meeting = self._meet(Point.BETWEEN_STEPS, self._is_awaited())
         self._stop_if_asked(meeting)
         if any(meeting.values()):
             self._write()
@@ -323,6 +326,12 @@ class GroupOwner(DenseOwner):
                 # The model's own operations may have a timeout that is too short for a checkpoint.
                 self.ranks.exchange(Point.STORE)
             _signals.stop_deferring()
+            if self.is_sharded:
+                self._network.check_if_due()
+
+    def _is_awaited(self) -> bool:
+        # Rank 0 needs the other ranks' shards to check the stored network.
+        return self.native.is_awaited() or (self.is_sharded and self._network.is_due())
 
     def _meet(self, point: Point, *values: float) -> Meeting:
         """Waits for all ranks, and helps rank 0 to store the state meanwhile."""
@@ -433,7 +442,7 @@ class GroupOwner(DenseOwner):
         self.is_counted_by_leader = False
         with record_function("downpour::wait"):
             self.native.wait_for_pushes()
-            meeting = self.ranks.exchange(Point.PUSHED, self.native.is_awaited())
+            meeting = self.ranks.exchange(Point.PUSHED, self._is_awaited())
         self._is_in_step = False
         self._has_request = meeting.must_stop or any(meeting.values())
 

@@ -407,6 +407,7 @@ class Loader:
             # The start of a loop may take a checkpoint.
             model.step.store_owned_state()
         if self.train:
+            model.network.check_if_trained()
             self._session.lead_loops()
         loop = model.step.start_loop(partial(self._open, options), self.train)
         if self.train:
@@ -522,6 +523,9 @@ class Loader:
             # The previous iteration may have stopped after its last batch, without seeing the end.
             starts_over = trains and loop.native.is_continuation()
             while not isinstance(event := step.receive(loop, on_wait), _native.LoopEnd):
+                if event is None:
+                    model.network.check_if_due()
+                    continue
                 if isinstance(event, _native.ValidationDue):
                     if event.held:
                         yield Postponed(step, event.held)
@@ -578,6 +582,7 @@ class Loader:
                 outcome = (end.has_best_model, end.is_step_void)
                 leader.send(_dispatch.End(self.best, self.stopped_early, *outcome))
             step.end_loop(end)
+            model.network.check_if_trained()
             if timing is not None:
                 summary = f"job {self._session.name!r}: {timing.text}"
                 _log.info("%s", summary)
@@ -590,6 +595,7 @@ class Loader:
         model.step.refresh()
         # The validation may save the best model.
         model.step.store_owned_state()
+        model.network.check_if_trained()
         self._worker.validation_data = self._validation_data
         try:
             with model.running_alone(), self.validating():

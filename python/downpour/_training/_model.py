@@ -16,11 +16,12 @@ from downpour import _native
 from downpour._base import _check, _gpu, _torch_private
 from downpour._base._device import floats
 from downpour._base._environment import group_size
-from downpour._training import _network, _wrappers
+from downpour._training import _wrappers
 from downpour._training._group_owner import GroupOwner
 from downpour._training._guard import checking_optimizers
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Mirror
+from downpour._training._network import NetworkChecks
 from downpour._training._owner import Ownership
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
@@ -69,6 +70,7 @@ class AttachedModel:
 
     Args:
         on_attach: Makes this the job's one model, once the job has its variables.
+        verify_network: Compares a model with the network that its job has stored.
         merge_rules: The rules that the program has declared, by the path of their buffer.
 
     Attributes:
@@ -77,6 +79,7 @@ class AttachedModel:
         mirror: The dense tensors that live on the servers.
         items: The job's item set, if the model has an `ItemSet`.
         step: The state of training.
+        network: Decides when to call `verify_network`.
     """
 
     def __init__(
@@ -84,6 +87,7 @@ class AttachedModel:
         session: Session,
         state_dicts: StateDicts,
         on_attach: Callable[["AttachedModel"], None],
+        verify_network: Callable[["AttachedModel"], None],
         module: nn.Module,
         trains: bool,
         ownership: Ownership,
@@ -105,8 +109,8 @@ class AttachedModel:
         self.loader_device: torch.device | None = None
         #: The arguments of the last export that had any.
         self.exported: ExportArguments | None = None
-        #: It is taken before training, which may change the attributes of a layer.
-        self.fingerprint = _network.fingerprint(module)
+        #: The arguments of the first forward pass in training mode.
+        self.first_call: tuple[object, ...] | None = None
         self.embeddings = [
             child for child in module.modules() if isinstance(child, EmbeddingModule)
         ]
@@ -148,6 +152,8 @@ class AttachedModel:
         self.step = Step(
             self.session, self.mirror, layers, self.embeddings, self.tables, self.items
         )
+        verify = partial(verify_network, self)
+        self.network = NetworkChecks(session, self.step, verify, is_sharded=bool(sharded))
         if not self.tables and not self.mirror.parameters:
             raise ValueError("model has no downpour.nn module and no dense weights to share")
 
@@ -586,11 +592,13 @@ def _begin_forward(module: nn.Module) -> None:
 
 
 @torch.compiler.disable
-def _choose_weights(module: nn.Module, _: object) -> None:
+def _choose_weights(module: nn.Module, args: tuple[object, ...]) -> None:
     if not module.training:
         _make_exact(module)
     elif torch.is_grad_enabled() and (model := _models.get(id(module))) is not None:
         model.step.resume_training()
+        if model.first_call is None:
+            model.first_call = args
 
 
 @torch.compiler.disable

@@ -1,127 +1,122 @@
-"""Notices that a model computes something else than the network that its job has stored."""
+"""Decides when a worker compares its model with the network that the job has stored.
 
-import ast
-import hashlib
-import inspect
+docs/reference/scoring.md#the-stored-network has the rules, and docs/internals/protocol.md 8.19 says
+how a checkpoint asks for a check.
+"""
+
 import logging
-import re
-import sys
-import textwrap
-import threading
-from functools import cache, partial
-from itertools import chain
-from types import CodeType, FunctionType, ModuleType
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
-from torch import nn
-
-from downpour import _native
-from downpour._base import _torch_private
-from downpour._training import _wrappers
+from downpour._training._session import Session
+from downpour._training._step import Step
 
 _log = logging.getLogger("downpour")
 
-#: The attributes that do not affect a result in evaluation mode.
-_TRAINING_ONLY = re.compile("training|dropout|momentum|inplace")
-_LIBRARIES = {"downpour", "torch", *sys.stdlib_module_names}
-#: On Python 3.11, `ast.parse` can raise a `SystemError` if two threads call it at once.
-_parsing = threading.Lock()
+#: A worker that cannot convert the network leaves a request to the others for this long.
+_DEFERENCE_S = 0.5
 
 
-def fingerprint(model: nn.Module) -> str:
-    """Returns a hash of the model's layers and code, which is far cheaper than a conversion."""
-    layers = (module for module in model.modules() if _torch_private.uncompiled(module) is module)
-    text = "\n".join(filter(None, map(_describe, layers)))
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
+class NetworkChecks:
+    """One model's part in keeping the stored network equal to it.
 
+    Args:
+        verify: Compares the two, and replaces or withdraws a network that differs.
+        is_sharded: Whether the model can run alone only at the moments that its group chooses.
 
-def has_changed(job: _native.Job, own: str) -> bool:
-    stored = job.graph_fingerprint()
-    return stored is not None and stored != own
+    Attributes:
+        stored_name: The name of the last network that this model has stored.
+        may_convert: Whether this model knows how the job's network was exported.
+    """
 
+    def __init__(
+        self, session: Session, step: Step, verify: Callable[[], None], is_sharded: bool
+    ) -> None:
+        self._session = session
+        self._step = step
+        self._verify = verify
+        self._is_sharded = is_sharded
+        self.stored_name: str | None = None
+        self.may_convert = False
+        #: The number of steps before the last check.
+        self._checked_steps: int | None = None
+        #: Whether the job has been told of the steps since then.
+        self._is_announced = False
+        self._requested_at: float | None = None
+        self._is_suspended = False
+        self._warnings: set[str] = set()
 
-def withdraw_if_changed(job: _native.Job, own: str) -> None:
-    """Keeps servers and exports from running new weights through an old network."""
-    if has_changed(job, own):
-        job.withdraw_graph()
-        _log.warning(
-            "the model's layers or code differ from the network that job %r has stored, so model "
-            "servers keep their version until job.export or job.fit on a stream stores the new one",
-            job.name(),
-        )
+    @property
+    def _is_active(self) -> bool:
+        # A model that has not trained may still have the initial values of its attributes.
+        is_responsible = self._step.has_pushed and not self._session.saves.is_left_to_leader
+        if not is_responsible or self._is_suspended or not self._step.is_live:
+            return False
+        # This process may hear of its own export only later.
+        return self.stored_name is not None or self._session.native.network_check() != "unneeded"
 
+    def after_step(self) -> None:
+        """Makes a check that is due, or else tells the job that its next checkpoint needs one."""
+        if not self._is_active:
+            return
+        native = self._session.native
+        if not self._is_sharded and self.is_due():
+            self.check()
+        elif not self._is_announced or native.network_check() == "current":
+            native.outdate_network_check()
+            self._is_announced = True
 
-def _describe(module: nn.Module) -> str:
-    kind = _wrappers.original_class(module)
-    if kind.__module__.startswith(("torch.nn.parallel", "torch.nn.modules.dropout")):
-        return ""
-    code, used = _code(kind)
-    settings = (
-        f"{name}={value.__name__ if inspect.isroutine(value) else value}"
-        for name, value in sorted(vars(module).items())
-        if name in used
-        and not _TRAINING_ONLY.search(name)
-        and (isinstance(value, int | float | str) or inspect.isroutine(value))
-    )
-    # The code of a library's layer changes with its version, and still computes the same.
-    is_library = kind.__module__.startswith(("torch.", "downpour.nn"))
-    return " ".join([kind.__name__ if is_library else code, *settings])
+    def is_due(self) -> bool:
+        """Returns whether the model has never been checked, or a checkpoint waits for that."""
+        if not self._is_active:
+            return False
+        if self._checked_steps is None:
+            return True
+        if self._session.native.network_check() != "requested":
+            self._requested_at = None
+            return False
+        now = time.monotonic()
+        self._requested_at = self._requested_at or now
+        return self.may_convert or now - self._requested_at > _DEFERENCE_S
 
+    def check_if_due(self) -> None:
+        if self.is_due():
+            self.check()
 
-@cache
-def _code(kind: type) -> tuple[str, set[str]]:
-    """Returns the source of `forward` and of what it calls, and the names that they use."""
-    sources = {}
-    used = ["forward"]
-    for name in used:
-        method = getattr(kind, name, None)
-        if (
-            name in sources
-            or not isinstance(method, FunctionType)
-            or method is getattr(nn.Module, name, None)
-        ):
-            continue
-        if isinstance(function := inspect.unwrap(method), FunctionType):
-            sources[name] = "\n".join(map(_source, _with_helpers(function)))
-            used += function.__code__.co_names
-    return "\n".join(sorted(sources.values())), {*used} - sources.keys()
+    def check_if_trained(self) -> None:
+        """Prepares for a time without steps, in which this worker could answer no request."""
+        if self._checked_steps != self._step.pushes:
+            self.check()
 
+    def check(self) -> None:
+        if self._is_active:
+            with self.checking():
+                self._verify()
 
-def _with_helpers(function: FunctionType) -> list[FunctionType]:
-    """Returns a function and the user's own functions that it names, directly or through others."""
-    found = [function]
-    for caller in found:
-        names = _names(caller.__code__)
-        named = [caller.__globals__.get(name) for name in names]
-        modules = [value for value in named if isinstance(value, ModuleType)]
-        for value in named + [vars(module).get(name) for module in modules for name in names]:
-            value = value.func if isinstance(value, partial) else value
-            value = inspect.unwrap(value) if inspect.isroutine(value) else value
-            if isinstance(value, FunctionType) and _is_users(value) and value not in found:
-                found.append(value)
-    return [function, *sorted(found[1:], key=_source)]
+    @contextmanager
+    def checking(self) -> Iterator[None]:
+        """Makes checkpoints wait for a block that compares or stores the network."""
+        native = self._session.native
+        native.begin_network_check()
+        self._is_announced = False
+        with self.suspended():
+            yield
+        self._checked_steps = self._step.pushes
+        self._requested_at = None
+        native.end_network_check()
 
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Makes no check during a block."""
+        was_suspended = self._is_suspended
+        self._is_suspended = True
+        try:
+            yield
+        finally:
+            self._is_suspended = was_suspended
 
-def _names(code: CodeType) -> list[str]:
-    nested = (_names(inner) for inner in code.co_consts if isinstance(inner, CodeType))
-    return [*code.co_names, *chain.from_iterable(nested)]
-
-
-def _is_users(function: FunctionType) -> bool:
-    package = str(function.__module__).partition(".")[0]
-    return package not in _LIBRARIES and "-packages/" not in function.__code__.co_filename
-
-
-def _source(function: FunctionType) -> str:
-    """Returns a function's code without comments or formatting, and its constants of type float."""
-    try:
-        with _parsing:
-            tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
-    except (OSError, SyntaxError):
-        return " ".join(function.__code__.co_names)
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef) and ast.get_docstring(node) is not None:
-            del node.body[0]
-    # Other globals, such as a rank or a device, may differ between the workers of one model.
-    names = sorted({name for name in _names(function.__code__) if name.isupper()})
-    values = map(function.__globals__.get, names)
-    return ast.unparse(tree) + "".join(f" {value}" for value in values if isinstance(value, float))
+    def warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            _log.warning("%s", message)

@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from downpour._base import _check, _torch_private
 from downpour._base._environment import group_size
 from downpour._base._malloc import keep_freed_memory
-from downpour._training import _dense_optimizers, _network, _wrappers
+from downpour._training import _dense_optimizers, _wrappers
 from downpour._training._dense_optimizers import DenseOptimizers
 from downpour._training._group_owner import GroupOwner
 from downpour._training._groups import (
@@ -392,13 +392,12 @@ class Optimizer(torch.optim.Optimizer):
         self._send_rates()
         for group in self._groups:
             group.note_step()
-        if not model.step.has_pushed:
-            _network.withdraw_if_changed(model.native, model.fingerprint)
         # A gradient scaler must lower its scale on every worker of a round that is skipped.
         awaits_round = hasattr(self, "found_inf") and model.native.is_in_fixed_round()
         model.step.push(loss, samples)
         if awaits_round and model.native.has_round_overflowed():
             _torch_private.note_overflow()
+        model.network.after_step()
         return result
 
     def _has_overflowed(self) -> bool:
@@ -430,7 +429,9 @@ def _new_owner(model: AttachedModel, dense: DenseSource) -> DenseOwner:
         raise TypeError("dense is a result of job.optimizer(); pass an optimizer of torch.optim")
     optimizers = DenseOptimizers(given, paths, model.table_of)
     if model.ownership is Ownership.GROUP:
-        group = GroupOwner(model.session, optimizers, paths, model.module, model.table_of)
+        group = GroupOwner(
+            model.session, optimizers, paths, model.module, model.table_of, model.network
+        )
         model.step.pushes_rows = group.pushes_rows
         return group
     return AsynchronousOwner(model.session, optimizers, paths, model.mirror)

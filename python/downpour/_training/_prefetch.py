@@ -121,6 +121,7 @@ class Prefetched(Generic[OwnBatch]):
         finally:
             loop.close()
         step.end_loop(event)
+        model.network.check_if_trained()
         self.unfinished.finish(ahead)
         if ahead.error is not None:
             raise ahead.error

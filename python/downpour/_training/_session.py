@@ -20,7 +20,8 @@ from downpour.data._schema import Schema
 from downpour.errors import ClosedError, DownpourError, NonFiniteError
 from downpour.nn._stamp import Checkpoint, Stamp
 
-Event = _native.LoopStep | _native.ValidationDue | _native.LoopEnd
+#: `None` says that there is no batch yet, and that a checkpoint waits for a check of the network.
+Event = _native.LoopStep | _native.ValidationDue | _native.LoopEnd | None
 
 
 class Loop:
@@ -314,12 +315,15 @@ class Session:
             self.native.set_consistency(consistency)
         self.saves.note_restore()
 
+    def is_save_due_at_close(self) -> bool:
+        return bool(self.checkpoints) and self.saves.is_due_at_close(self.native.other_workers)
+
     def finish(self, stamp: Stamp) -> None:
         """Leaves the job, whose state is `stamp`, and saves it if that is due."""
         self.finish_push()
         if self.native.finish():
             self.saves.note_skipped_batches()
-        if self.checkpoints and self.saves.is_due_at_close(self.native.other_workers):
+        if self.checkpoints and self.is_save_due_at_close():
             self.save(stamp, self.checkpoints)
         self._handle = None
 

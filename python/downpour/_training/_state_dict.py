@@ -14,6 +14,7 @@ from torch import Tensor
 
 from downpour import _native
 from downpour._training._mirror import Mirror
+from downpour._training._network import NetworkChecks
 from downpour._training._session import Session
 from downpour._training._step import Step
 from downpour.errors import CheckpointError, ClusterError, NotFoundError, UsageError
@@ -35,6 +36,7 @@ class Model(Protocol):
     tables: dict[str, TableRows]
     mirror: Mirror
     step: Step
+    network: NetworkChecks
 
     @property
     def shares_dense(self) -> bool: ...
@@ -138,6 +140,7 @@ class StateDicts:
         stamp = self.current(model)
         if self._location is None or not self._session.saves.is_due_for(stamp, self._location):
             return stamp
+        model.network.check()
         checkpoint = self._session.save(stamp, self._location)
         if self._location == self._default_location and not self._session.keeps_all:
             self._prune(checkpoint)

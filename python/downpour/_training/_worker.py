@@ -2,7 +2,7 @@
 
 import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from torch import nn
 
@@ -16,16 +16,21 @@ from downpour._training._variables import MergeRule
 from downpour.data._source import Source
 from downpour.data._stream import Stream
 from downpour.errors import UsageError
-from downpour.nn._stamp import Checkpoint
+from downpour.nn._stamp import Checkpoint, Stamp
 
 _log = logging.getLogger("downpour")
 
 
 class Worker:
-    """Replaces, saves and restores the model of a session, and closes both."""
+    """Replaces, saves and restores the model of a session, and closes both.
 
-    def __init__(self, session: Session) -> None:
+    Args:
+        verify_network: Compares a model with the network that its job has stored.
+    """
+
+    def __init__(self, session: Session, verify_network: Callable[[AttachedModel], None]) -> None:
         self.session = session
+        self._verify_network = verify_network
         self.state_dicts = StateDicts(session, self.restore)
         #: The data of the last training loader. This keeps a frame for exports.
         self.training_source: Source | Stream | None = None
@@ -63,6 +68,7 @@ class Worker:
             self.session,
             self.state_dicts,
             self.set_model,
+            self._verify_network,
             module,
             trains,
             ownership,
@@ -86,7 +92,20 @@ class Worker:
     def save(self, location: str) -> Checkpoint:
         if self.model is not None:
             self.model.step.prepare_save()
-        return self.session.save(self.state_dicts.current_if_known(self.model), location)
+        stamp = self.state_dicts.current_if_known(self.model)
+        if self._may_check_network(stamp):
+            self.require_model().network.check()
+        return self.session.save(stamp, location)
+
+    def _may_check_network(self, stamp: Stamp) -> bool:
+        # The state of a model with tables is unknown if a server has stopped. A save goes on then.
+        return self.model is not None and (stamp.version is not None or not self.model.tables)
+
+    def _check_network_at_close(self, model: AttachedModel) -> None:
+        if self.session.is_save_due_at_close():
+            model.network.check()
+        else:
+            model.network.check_if_trained()
 
     def restore(self, checkpoint: Checkpoint, keeps_model: bool) -> None:
         self.session.restore(checkpoint)
@@ -133,7 +152,11 @@ class Worker:
             if self.model is not None:
                 lost_write = _lost_write(self.model)
                 self.model.step.make_exact()
-            self.session.finish(self.state_dicts.take_final(self.model))
+            stamp = self.state_dicts.take_final(self.model)
+            # The check would report a lost write, which must not prevent the save.
+            if lost_write is None and self._may_check_network(stamp):
+                self._check_network_at_close(self.require_model())
+            self.session.finish(stamp)
         except BaseException as error:
             self.abort(error)
             raise

@@ -1,6 +1,7 @@
 //! Tests of the names of attachments (docs/internals/protocol.md 8.14).
 
 use downpour_core::cluster::attachment::{AttachmentName, AttachmentsInUse};
+use downpour_core::cluster::checkpoint::NetworkCheck;
 
 use super::checkpoints::{ended, saved, start};
 use super::lost::A;
@@ -72,4 +73,31 @@ fn rollback_restores_attachment_properties_and_voids_uploads() {
         assert!(attach(&mut machine, session, UNFINISHED, began) > began);
     }
     assert_eq!(used(&machine).referenced, [OLD].into());
+}
+
+#[test]
+fn view_tells_workers_when_to_check_the_network() {
+    let (mut machine, _) = Machine::with_job(2, 1);
+    let check =
+        |machine: &Machine| machine.state.cluster().job(JOB).unwrap().view.requests.network_check;
+    let set = |machine: &mut Machine, value: &str| {
+        let key = NetworkCheck::PROPERTY.into();
+        let change = PropertyChange { key, value: value.into(), expected: None };
+        machine.apply(Command::SetProperty(JOB, change)).unwrap();
+        check(machine)
+    };
+    let session = machine.open(JOB);
+    assert_eq!(set(&mut machine, NetworkCheck::OUTDATED), NetworkCheck::Unneeded);
+    upload(&mut machine, session, OLD);
+    assert_eq!(check(&machine), NetworkCheck::Outdated);
+    assert_eq!(set(&mut machine, NetworkCheck::REQUESTED), NetworkCheck::Requested);
+    assert_eq!(set(&mut machine, ""), NetworkCheck::Current);
+    assert_eq!(set(&mut machine, &session.0.to_string()), NetworkCheck::Running);
+    machine.apply(Command::CloseSessions(vec![(JOB, session)])).unwrap();
+    assert_eq!(check(&machine), NetworkCheck::Requested, "another worker must take over");
+
+    machine.apply(start(A)).unwrap();
+    let open = machine.state.cluster().job(JOB).unwrap().checkpoints.open.clone().unwrap();
+    let keys = Vec::from_iter(open.properties.iter().map(|property| property.key.as_str()));
+    assert_eq!(keys, ["graph"]);
 }

@@ -13,6 +13,8 @@ pub struct JobRequests {
     pub attachments: AttachmentsInUse,
     /// The checkpoint in progress, if any.
     pub checkpoint: Option<CheckpointSpec>,
+    /// Whether the stored network must be compared with a worker's model.
+    pub network_check: NetworkCheck,
     /// Set if the checkpoint in progress changes the number of shards.
     pub reshard: Option<Reshard>,
     /// The checkpoint that last changed the number of shards, or an empty string. Two views have
@@ -121,6 +123,33 @@ pub struct CheckpointSpec {
     pub newer_than: Vec<Lsn>,
     /// Whether workers wait at a barrier during the checkpoint.
     pub barrier: BarrierState,
+}
+
+/// The state of the comparison of a job's stored network with the model that its workers train
+/// (docs/internals/protocol.md 8.19).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum NetworkCheck {
+    /// The job has never stored a network.
+    #[default]
+    Unneeded,
+    /// No worker has trained since the last check.
+    Current,
+    /// A worker has trained since the last check.
+    Outdated,
+    /// A checkpoint has asked for a check, and no worker has begun one.
+    Requested,
+    /// A worker compares the network, or converts a new one.
+    Running,
+}
+
+impl NetworkCheck {
+    /// The key of the job property that holds the state. It is absent for [`Self::Current`], and
+    /// names the worker's session for [`Self::Running`]. No checkpoint has it.
+    pub const PROPERTY: &str = "network-check";
+    /// The property's text for [`Self::Outdated`].
+    pub const OUTDATED: &str = "outdated";
+    /// The property's text for [`Self::Requested`].
+    pub const REQUESTED: &str = "requested";
 }
 
 /// The state of a checkpoint's barrier (docs/internals/protocol.md 8.8).

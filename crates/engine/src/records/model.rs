@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
+use downpour_core::cluster::checkpoint::NetworkCheck;
 use downpour_core::setting::Setting;
 use downpour_data::DataCheck;
 use downpour_features::Schema;
 use downpour_model::graph::Graph;
-use downpour_model::properties::{DESCRIPTION, GRAPH, WITHDRAWN};
+use downpour_model::properties::{DESCRIPTION, GRAPH, NETWORK_CHECK, WITHDRAWN};
 use downpour_model::signature::Signature;
 use downpour_model::{ModelSpec, Network};
 use parking_lot::Mutex;
@@ -176,6 +177,66 @@ impl ModelRecord {
     /// Fails if the cluster is unreachable.
     pub fn graph(&self) -> Result<Option<Graph>> {
         self.properties().despite_stop().get_attached(&GRAPH)
+    }
+
+    /// Returns a text that identifies the stored network, or says that it is withdrawn.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn graph_name(&self) -> Result<Option<String>> {
+        self.properties().despite_stop().get(GRAPH.property())
+    }
+
+    /// Returns whether the stored network must be checked, as this process last heard. This sends
+    /// no request.
+    #[must_use]
+    pub fn network_check(&self) -> NetworkCheck {
+        self.connection.session().state().view.requests.network_check
+    }
+
+    /// Makes the next checkpoint ask for a check, because this worker has trained since the last.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn outdate_network_check(&self) -> Result<()> {
+        let own = self.checker();
+        self.change_network_check(|text| {
+            // This worker may have left a check by an exception.
+            if text.as_ref().is_none_or(|text| *text == own) {
+                *text = Some(NetworkCheck::OUTDATED.into());
+            }
+        })
+    }
+
+    /// Makes checkpoints wait for [`Self::end_network_check`].
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn begin_network_check(&self) -> Result<()> {
+        self.properties().despite_stop().set(NETWORK_CHECK, Some(&self.checker()))
+    }
+
+    /// Lets checkpoints go ahead, unless another worker has begun a check since this one.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn end_network_check(&self) -> Result<()> {
+        let own = self.checker();
+        self.change_network_check(|text| {
+            text.take_if(|text| *text == own);
+        })
+    }
+
+    fn checker(&self) -> String {
+        self.connection.session().id().0.to_string()
+    }
+
+    fn change_network_check(&self, change: impl Fn(&mut Option<String>)) -> Result<()> {
+        let changed = self.properties().despite_stop().update(NETWORK_CHECK, |text| {
+            change(text);
+            Ok(())
+        });
+        changed.map(drop)
     }
 
     /// Checks the schema of a training or evaluation loop.

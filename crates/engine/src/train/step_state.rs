@@ -19,6 +19,7 @@ use super::covered::{Covered, repeated_batches};
 use super::metrics_log::MetricsLogger;
 use super::parameters::{BatchRows, Parameters, PulledValues};
 use super::rounds::{Member, divisor};
+use super::wakeup::Wakeup;
 use super::{DeferredPush, Event, ManualLoop, OnNonFinite, Sharing, Step, Steps};
 use crate::batch::{BatchPlace, PADDING_KEY, RowCache, Selection, TableGradient};
 use crate::job::Job;
@@ -102,6 +103,8 @@ pub enum Received<'a> {
         /// The number of batches, fetched ahead, that the program should push first.
         held: usize,
     },
+    /// There is no batch yet, and a checkpoint has asked for a check of the stored network.
+    Idle,
     /// The data has ended.
     End,
 }
@@ -241,6 +244,7 @@ impl StepState {
             tasks.check_accumulation()?;
         }
         self.step = None;
+        steps.wakeup = if self.tasks.is_some() { Wakeup::Armed } else { Wakeup::Off };
         match next_unapplied(steps)? {
             Some(Event::Step(mut step)) => {
                 self.backlog.deliver();
@@ -255,6 +259,7 @@ impl StepState {
                     checks_lookups,
                 })
             }
+            Some(Event::Validate) if steps.wakeup == Wakeup::Woken => Ok(Received::Idle),
             Some(Event::Validate) => Ok(Received::Validate { held: self.postpone(steps)? }),
             None if self.job.stopping() => Err(Error::Stopped),
             None => {

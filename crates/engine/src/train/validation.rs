@@ -16,6 +16,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::early_stopping::{BestScore, Decision, Observed, Rates, State, Validation};
+use super::wakeup::Wakeup;
 use super::{Sharing, Step, Steps, TrainBuilder};
 use crate::events::MetricEvent;
 use crate::job::Job;
@@ -218,6 +219,9 @@ impl Steps {
             let event = self.wait_for_event()?;
             if matches!(&event, Some(Event::Step(step)) if step.failures >= SKIPPED_FROM) {
                 continue;
+            }
+            if self.wakeup == Wakeup::Woken {
+                return Ok(event);
             }
             let Some(validator) = &mut self.validator else {
                 // An evaluation must leave the scale of the loop around it unchanged.

@@ -14,6 +14,7 @@ use downpour_core::model::pattern;
 use downpour_core::model::storage::Storage;
 pub use label::{Label, LabelRule, Objective};
 pub use sampling::{SamplingCheck, SamplingRate};
+pub use selection::UnusedInputs;
 use spec::Budget;
 pub use spec::{
     BucketSpec, ColumnSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec,
@@ -43,6 +44,7 @@ pub struct Schema {
     condition: Option<Filter>,
     /// The features for which a list or a map is an invalid value.
     pub(crate) single_valued: BTreeSet<String>,
+    unused: UnusedInputs,
     /// Whether a few malformed records of files are skipped.
     pub skips_malformed: bool,
 }
@@ -245,6 +247,7 @@ impl Schema {
             target,
             condition,
             single_valued,
+            unused: UnusedInputs::default(),
             skips_malformed: false,
         };
         if schema.columns().contains("") {
@@ -382,7 +385,7 @@ impl Schema {
         let mut columns = BTreeSet::new();
         for (index, feature) in self.features.iter().enumerate() {
             match &feature.source {
-                _ if self.is_target(index) => {}
+                _ if !self.reads_feature(index) => {}
                 Source::Column { column, weights, .. } => {
                     columns.insert(column.as_str());
                     columns.extend(weights.as_deref());
@@ -391,7 +394,8 @@ impl Schema {
                 Source::Cross { parts, .. } => columns.extend(parts.iter().map(Part::column)),
             }
         }
-        columns.extend(self.numbers.iter().map(|number| number.column.as_str()));
+        let numbers = self.numbers.iter().filter(|number| self.uses_number(number));
+        columns.extend(numbers.map(|number| number.column.as_str()));
         columns.extend(self.labels.iter().map(|label| label.column.as_str()));
         columns.extend(self.spec.weight.as_deref());
         columns.extend(self.spec.user.as_deref());

@@ -1,9 +1,56 @@
-//! Reduces a schema to the columns that some data has, such as a catalog of items.
+//! Reduces a schema to the columns that some data has, or to the inputs that a model uses.
 
-use super::{Columns, Feature, Filter, KeySpec, NumberSpec, Schema, Spec};
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Columns, Feature, Filter, KeySpec, Number, NumberSpec, Schema, Spec};
 use crate::Result;
 
+/// The inputs of a schema that a model does not need, such as a position that only training uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UnusedInputs {
+    /// The names of the features.
+    pub features: BTreeSet<String>,
+    /// The columns of the numbers.
+    pub numbers: BTreeSet<String>,
+}
+
+impl UnusedInputs {
+    /// Returns true if the model needs all inputs.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.features.is_empty() && self.numbers.is_empty()
+    }
+}
+
 impl Schema {
+    /// Returns a schema that reads no column for the `unused` inputs. They keep their positions,
+    /// and are encoded as missing.
+    #[must_use]
+    pub fn without(&self, unused: &UnusedInputs) -> Self {
+        Self { unused: unused.clone(), ..self.clone() }
+    }
+
+    /// Returns false if the feature has been [left out](Schema::without).
+    #[must_use]
+    pub fn uses_feature(&self, name: &str) -> bool {
+        !self.unused.features.contains(name)
+    }
+
+    /// Returns false if the number has been [left out](Schema::without).
+    #[must_use]
+    pub fn uses_number(&self, number: &Number) -> bool {
+        !self.unused.numbers.contains(&number.column)
+    }
+
+    /// Returns true if the encoder reads the columns of the feature at `index`.
+    pub(crate) fn reads_feature(&self, index: usize) -> bool {
+        let has_target = self.target.is_some_and(|target| target.list == index);
+        !self.is_target(index) && (has_target || self.uses_feature(&self.features[index].name))
+    }
+
     /// Returns the inputs that need no other than these `columns`, with one section for each.
     pub fn select(&self, columns: &[&str]) -> Result<Self> {
         let has = |column: &str| columns.contains(&column);

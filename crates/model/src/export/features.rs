@@ -218,7 +218,11 @@ impl Features {
         let own = self.onnx.as_ref().and_then(|onnx| onnx.graph.schema.clone());
         let own = own.map(Schema::new).transpose();
         let own = own.map_err(|error| Error::invalid("the stored model", error))?;
-        Ok(own.or_else(|| self.model.schema.clone()))
+        let schema = own.or_else(|| self.model.schema.clone());
+        Ok(match &self.onnx {
+            Some(onnx) => schema.map(|schema| schema.without(&onnx.graph.unused)),
+            None => schema,
+        })
     }
 
     /// Returns what `features.json` holds: these fields, and the [`Inputs`] of the schema.
@@ -239,7 +243,7 @@ impl Features {
 #[must_use]
 pub fn columns(schema: &Schema) -> Vec<Column> {
     let mut uses = Vec::new();
-    for feature in schema.features() {
+    for feature in schema.features().iter().filter(|feature| schema.uses_feature(&feature.name)) {
         match &feature.source {
             Source::Column { column, weights, .. } => {
                 uses.push((column.as_str(), ColumnKind::Key));
@@ -252,7 +256,8 @@ pub fn columns(schema: &Schema) -> Vec<Column> {
             })),
         }
     }
-    uses.extend(schema.numbers().iter().map(|number| {
+    let numbers = schema.numbers().iter().filter(|number| schema.uses_number(number));
+    uses.extend(numbers.map(|number| {
         let list = number.element.map(|(_, length)| ColumnKind::Numbers(length));
         (number.column.as_str(), list.unwrap_or(ColumnKind::Number))
     }));

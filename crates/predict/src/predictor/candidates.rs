@@ -110,7 +110,10 @@ impl Predictor {
         }
         self.check(&candidates.all)?;
         let numbers = self.schema().numbers().iter();
-        let numbers = Vec::from_iter(numbers.map(|number| users.contains(&&*number.column)));
+        let numbers =
+            Vec::from_iter(numbers.map(|number| {
+                users.contains(&&*number.column) || !self.schema().uses_number(number)
+            }));
         let sides = self.shared.feed.shared_inputs(&candidates.shared, &numbers);
         let mut lookups = vec![(0, 0); candidates.shared.len()];
         let results = self.run_candidates(&candidates, &sides, &mut lookups);
@@ -134,7 +137,8 @@ impl Predictor {
         for feature in schema.features() {
             let weights = feature.weight_column();
             let names = Vec::from_iter(feature.columns().into_iter().chain(weights));
-            let is_shared = names.iter().all(|name| users.contains(name));
+            let is_unused = !schema.uses_feature(&feature.name);
+            let is_shared = is_unused || names.iter().all(|name| users.contains(name));
             shared.push(is_shared);
             if !is_shared || weights.is_some() {
                 repeated.extend(names);

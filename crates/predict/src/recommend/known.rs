@@ -166,6 +166,7 @@ pub(super) fn histories(model: &Predictor) -> Vec<(usize, &Feature)> {
             || !model.shared.features.single_valued.contains(&feature.name)
     };
     let mut sharing = Vec::from_iter(features.iter().enumerate());
+    sharing.retain(|(_, feature)| model.schema().uses_feature(&feature.name));
     sharing.retain(|&(index, feature)| index != id && feature.shares_keys_with(&features[id]));
     // Without an item set, a table with other single values may hold all kinds of keys.
     let has_items = ItemSet::of(model).is_some() || sharing.iter().all(|(_, other)| is_list(other));

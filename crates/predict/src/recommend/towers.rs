@@ -74,6 +74,7 @@ impl<'a> Towers<'a> {
             columns.extend(feature.columns());
             columns.extend(feature.weight_column());
         }
+        columns.retain(|name| model.columns().iter().any(|column| column.name == *name));
         Ok(Self { model, encoder: Encoder::new(schema.clone()), outputs, columns })
     }
 

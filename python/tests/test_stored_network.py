@@ -1,0 +1,256 @@
+"""The network that a job stores must compute what its workers' model does, from few columns."""
+
+import itertools
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+import torch.nn.functional as F
+from clusters import current, run_psctl, wait_until
+from ranks import Ranks, wrap
+from test_streams import Folder
+
+import downpour
+from downpour._export import _graph
+from downpour.errors import UsageError
+
+SCHEMA = {"dim": 4, "key": [{"column": "item"}], "label": [{"column": "click"}]}
+LOG = pd.DataFrame({"item": np.arange(256) % 16, "click": np.arange(256) % 2})
+_numbers = itertools.count()
+
+
+class Annealed(torch.nn.Module):
+    def __init__(self, temperature=5.0):
+        super().__init__()
+        self.item = downpour.nn.Embedding("item", 4, init=downpour.init.Normal(std=1.0))
+        self.top = torch.nn.Linear(4, 1)
+        self.temperature = temperature
+
+    def forward(self, batch):
+        return self.top(self.item(batch["item"]))[:, 0] / self.temperature
+
+
+def example():
+    return next(iter(downpour.Dataset(LOG, SCHEMA, shuffle=False, shard=False)))
+
+
+def step(model, optimizer, batch):
+    optimizer.zero_grad()
+    F.binary_cross_entropy_with_logits(model(batch), batch.labels).backward()
+    optimizer.step()
+
+
+def still_optimizer(job, model):
+    """Leaves the weights as they are, so that any checkpoint can be compared with the model."""
+    rule = downpour.optim.SGD(lr=1e-12)
+    return job.optimizer(model, rule, rule)
+
+
+def live_scores(model):
+    scores = model.eval()(example()).sigmoid().detach().numpy()
+    model.train()
+    return pytest.approx(scores, abs=1e-4)
+
+
+def saved_scores(name, location, checkpoint):
+    """Returns the scores of a checkpoint with its own network, or `None` if it has none."""
+    path = location.parent / f"export-{next(_numbers)}"
+    flags = ["--from", location, "--checkpoint", checkpoint, "--to", path]
+    result = run_psctl("export", name, *flags, check=False)
+    if result.returncode:
+        assert "stored no network" in result.stderr
+        return None
+    return downpour.load(path).predict(LOG).iloc[:, 0].to_numpy()
+
+
+def operator_saves(address, name, location):
+    flags = ["--to", location, "--coordinators", address, "-o", "json"]
+    return json.loads(run_psctl("checkpoint", "create", name, *flags).stdout)["checkpoint"]
+
+
+@pytest.fixture
+def conversions(monkeypatch):
+    calls = []
+    build = _graph.build
+
+    def counting(*args):
+        calls.append(None)
+        return build(*args)
+
+    monkeypatch.setattr(_graph, "build", counting)
+    return calls
+
+
+def test_every_save_has_the_current_network(cluster, job, tmp_path, conversions):
+    location = tmp_path / "checkpoints"
+    model = Annealed()
+    optimizer = still_optimizer(job, model)
+    batch = example()
+    job.export(tmp_path / "start", batch, outputs="logits")
+    step(model, optimizer, batch)
+    assert saved_scores(job.name, location, job.save(location)) == live_scores(model)
+    assert len(conversions) == 1
+
+    step(model, optimizer, batch)
+    model.temperature = 2.0
+    with ThreadPoolExecutor(1) as pool:
+        saving = pool.submit(operator_saves, cluster.address, job.name, location)
+        while not saving.done():
+            step(model, optimizer, batch)
+    assert saved_scores(job.name, location, saving.result()) == live_scores(model)
+
+    model.temperature = 1.0
+    assert saved_scores(job.name, location, job.save(location)) == live_scores(model)
+    assert len(conversions) == 3
+
+
+def test_a_worker_without_the_predict_function_withholds(job, tmp_path, caplog):
+    location = tmp_path / "checkpoints"
+    exported = Annealed()
+    job.optimizer(exported)
+    job.export(tmp_path / "start", example(), predict=lambda batch: -exported(batch).sigmoid())
+    events = Folder(tmp_path / "events")
+    events.add(**LOG)
+    with pytest.raises(UsageError, match="export this model before"):
+        job.fit(Annealed(2.0), events.new(), SCHEMA)
+    model = Annealed()
+    job.fit(model, events.new(), SCHEMA)
+    assert -saved_scores(job.name, location, job.save(location)) == live_scores(model)
+    assert "network" not in caplog.text
+    model.temperature = 2.0
+    assert saved_scores(job.name, location, job.save(location)) is None
+    assert "model servers keep their version" in caplog.text
+
+
+class Fading(Annealed):
+    """Counts its steps in a Python number, and never stops changing."""
+
+    def forward(self, batch):
+        self.temperature += 0.5 * self.training
+        return super().forward(batch)
+
+
+@pytest.mark.full
+def test_periodic_saves_of_a_quiet_stream_are_checked(cluster, tmp_path):
+    location = tmp_path / "checkpoints"
+    events = Folder(tmp_path / "events")
+    events.add(**LOG)
+    done = threading.Event()
+    with cluster.job("quiet", shards=1, checkpoints=location, checkpoint_every="1s") as job:
+        model = Fading()
+        optimizer = still_optimizer(job, model)
+        job.export(tmp_path / "start", example())
+        model.temperature = 7.0
+        expected = live_scores(model)
+        model.temperature = 5.0
+
+        def is_served():
+            return saved_scores(job.name, location, current(location)) == expected
+
+        def watch():
+            try:
+                wait_until(is_served)
+            finally:
+                done.set()
+                events.add(**LOG)
+
+        with ThreadPoolExecutor(1) as pool:
+            watching = pool.submit(watch)
+            for batch in job.loader(downpour.Stream(events.path), SCHEMA, 64):
+                if done.is_set():
+                    break
+                step(model, optimizer, batch)
+        watching.result()
+
+
+@pytest.mark.full
+def test_a_quality_limit_approves_the_final_network(cluster, tmp_path):
+    location = tmp_path / "checkpoints"
+    events = Folder(tmp_path / "events")
+    events.add(**pd.concat([LOG] * 40))
+    with cluster.job("limited", shards=1, checkpoints=location) as job:
+        model = Fading()
+        job.optimizer(model, downpour.optim.Adagrad(lr=1.0))
+        job.fit(model, events.new(min_auc=0.7), SCHEMA, batch_size=256)
+        expected = live_scores(model)
+    run_psctl("export", "limited", "--from", location, "--to", tmp_path / "model")
+    assert downpour.load(tmp_path / "model").predict(LOG)["click"].to_numpy() == expected
+
+
+def _train_in_group(cluster, name, wrapper, directory):
+    with cluster.job(name, shards=1, consistency="sync") as job, ThreadPoolExecutor(1) as pool:
+        module = Annealed()
+        model = wrap(module, wrapper)
+        dense = torch.optim.SGD(model.parameters(), lr=1e-12)
+        optimizer = job.optimizer(model, downpour.optim.SGD(lr=1e-12), dense)
+        batch = example()
+        if job.is_chief:
+            job.export(directory / "start", batch, outputs="logits")
+        step(model, optimizer, batch)
+        step(model, optimizer, batch)
+        module.temperature = 1.0
+        if job.is_chief:
+            saving = pool.submit(operator_saves, cluster.address, name, directory / "checkpoints")
+        is_done = torch.zeros(1)
+        while not is_done:
+            step(model, optimizer, batch)
+            is_done += job.is_chief and saving.done()
+            torch.distributed.all_reduce(is_done)
+        return saving.result() if job.is_chief else None
+
+
+@pytest.mark.full
+def test_rank_zero_checks_the_network_of_its_group(cluster, tmp_path):
+    ranks = Ranks(2, cluster.address, tmp_path)
+    try:
+        for wrapper in ("ddp", "fsdp"):
+            directory = tmp_path / wrapper
+            [checkpoint, _] = ranks.run(_train_in_group, wrapper, wrapper, directory)
+            start = downpour.load(directory / "start").predict(LOG)["click"].to_numpy()
+            expected = torch.tensor(start).logit().mul(5).sigmoid().numpy()
+            scores = saved_scores(wrapper, directory / "checkpoints", checkpoint)
+            assert scores == pytest.approx(expected, abs=1e-4)
+    finally:
+        ranks.close()
+
+
+class Debiased(torch.nn.Module):
+    """Uses an item's position, its slot and its bid only in training."""
+
+    def __init__(self, schema):
+        super().__init__()
+        self.tables = downpour.nn.EmbeddingBagCollection.from_schema(schema)
+        self.top = torch.nn.Linear(5, 1)
+
+    def forward(self, batch):
+        rows = self.tables(batch.sparse)
+        logits = self.top(torch.cat([rows["user"], rows["item"], batch.numbers[:, 1:]], 1))[:, 0]
+        logits = logits + (batch.ids()[:, 0] % 2)
+        if self.training:
+            return logits + (rows["position"] * rows["slot"]).sum(1) + batch.numbers[:, 0]
+        return logits
+
+
+def test_an_export_needs_only_the_columns_that_it_depends_on(job, tmp_path):
+    keys = ["user", "position", "item", "slot"]
+    schema = SCHEMA | {"dim": 2, "key": [{"columns": keys}]}
+    schema = downpour.Schema(schema | {"number": [{"columns": ["bid", "price"]}]})
+    random = np.random.default_rng(0)
+    log = pd.DataFrame({name: random.integers(8, size=2000) for name in [*keys, "bid", "price"]})
+    log["click"] = log.item % 2
+    model = Debiased(schema)
+    job.fit(model, log, schema, outputs="logits")
+    job.export(tmp_path / "model", outputs="logits")
+    exported = downpour.load(tmp_path / "model")
+    needed = ["user", "item", "price"]
+    assert [column.name for column in exported.inputs] == needed
+    [batch] = downpour.Dataset(log, schema, batch_size=2000, shuffle=False)
+    expected = model.eval()(batch).sigmoid().detach().numpy()
+    assert exported.predict(log[needed])["click"].to_numpy() == pytest.approx(expected, abs=1e-5)
+    report = exported.drift(log.assign(position=0, bid=0))
+    assert [drift["name"] for drift in report["features"]] == needed
+    assert not report["alerts"]
