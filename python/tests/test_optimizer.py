@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from support import (
+    DEVICE,
     DIM,
     SCHEMA,
     Net,
@@ -35,6 +36,8 @@ pytestmark = [pytest.mark.filterwarnings("error:the rows of"), pytest.mark.devic
 def data(request, job, tmp_path):
     """Returns a function of a count. Its first call reads batches, and later ones repeat them."""
     seen = []
+    # On a GPU, only a depth of 1 gives PyTorch's result. test_gpu_steps.py covers the others.
+    loader_depth, prefetch_depth = (None, 3) if DEVICE.type == "cpu" else (1, 1)
 
     def read(count):
         if seen:
@@ -43,9 +46,11 @@ def data(request, job, tmp_path):
         source = batches(count)
         if request.param == "loader":
             path = write_clicks(tmp_path / "train.parquet", 16 * count)
-            source = job.loader(path, SCHEMA, 16)
+            source = job.loader(path, SCHEMA, 16, pipeline_depth=loader_depth)
         elif request.param == "prefetched":
-            source = job.prefetch(source, lambda batch: {"t": batch[0]}, pipeline_depth=3)
+            source = job.prefetch(
+                source, lambda batch: {"t": batch[0]}, pipeline_depth=prefetch_depth
+            )
         for batch in source:
             seen.append(batch)
             yield batch
