@@ -5,6 +5,7 @@ only move values therefore run on numbered positions, and those that reach any o
 as read. The result holds for all weights.
 """
 
+import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, TypedDict
@@ -18,6 +19,8 @@ from downpour.data._schema import Schema
 
 if TYPE_CHECKING:
     from onnx import ModelProto, NodeProto
+
+_log = logging.getLogger("downpour")
 
 #: The operators whose results are values of their first input, or for `Concat` of any.
 _MOVES = {
@@ -144,7 +147,11 @@ def _read_values(proto: "ModelProto", positions: _Positions) -> list[NDArray[np.
             opset_imports=proto.opset_import,
             functions=proto.functions,
         )
-        values += _onnx.start_session(part).run(selected, feed)
+        try:
+            values += _onnx.start_session(part).run(selected, feed)
+        except Exception as error:
+            _log.info("the export needs all columns, because it cannot follow them: %s", error)
+            return list(feed.values())
     return values
 
 
