@@ -404,7 +404,7 @@ class Job:
         which parts are done, so a restarted program resumes. Each complete iteration trains
         `epochs` more epochs. Call `optimizer.step()` at most once per batch. The ranks of a process
         group get equally many batches (docs/reference/process-groups.md#the-loader). Between two
-        iterations, the other workers wait until the chief begins the next one or leaves the job.
+        iterations, the other workers wait for the chief (docs/reference/evaluation.md).
 
         Each iteration lists the files and checks them before its first batch. An unfinished run
         keeps the files that it started with, and a Delta table stays at the

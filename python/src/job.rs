@@ -624,9 +624,9 @@ impl Job {
         })
     }
 
-    /// See [`engine::Job::lead_loops`].
+    /// See [`Passes::lead`].
     fn lead_loops(&self, py: Python<'_>, leads: bool) -> PyResult<()> {
-        self.with_job(py, move |job| job.lead_loops(leads))
+        self.0.wait(py, move |shared| shared.explain(shared.passes.lock().lead(&shared.job, leads)))
     }
 
     /// Returns the model's version. `table` is any table of the job.
@@ -674,8 +674,9 @@ impl Job {
     fn set_passes(&self, py: Python<'_>, passes: String) -> PyResult<()> {
         self.0.wait(py, move |shared| {
             let _state = shared.state.lock();
-            *shared.passes.lock() = serde_json::from_str(&passes)
+            let saved = serde_json::from_str(&passes)
                 .map_err(|error| usage(format!("state_dict is not that of a loader: {error}")))?;
+            shared.passes.lock().load(saved);
             Ok(())
         })
     }

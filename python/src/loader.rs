@@ -131,7 +131,7 @@ impl Running {
                     Ok(Received::Idle) => Ok(Event::Idle),
                     Ok(Received::End) => {
                         if is_pass {
-                            shared.passes.lock().complete();
+                            shared.passes.lock().complete(steps);
                         }
                         Ok(Event::End(LoopEnd::of_training(steps, state.is_step_void()).into()))
                     }

@@ -70,16 +70,18 @@ def test_restarts_and_a_warm_start_train_each_hour_once(cluster, tmp_path, caplo
         print(f"hours {part[0]} to {part[-1]}: {trained:.4f} s to train, {skipped:.4f} s to skip")
 
 
-def test_the_history_outlasts_several_warm_starts(cluster, tmp_path):
+def test_the_history_outlasts_several_warm_starts(cluster, tmp_path, caplog):
     program = Program(cluster, "warm-history", tmp_path, 4)
     program.run(range(2))
     program.run([], is_warm=True)
     program.run(range(3), is_warm=True)
     program.run(range(4), is_warm=True)
     assert program.counts == [1] * 4 * ROWS
+    assert "is now trained again" not in caplog.text
     # A program that begins with the last data means to train its new model on that.
     program.run([3], is_warm=True)
     assert program.counts == [1] * 3 * ROWS + [2] * ROWS
+    assert "is now trained again" in caplog.text
 
 
 def test_a_warm_start_trains_new_rows_under_an_old_path(cluster, tmp_path):

@@ -161,6 +161,25 @@ def test_the_steps_of_a_killed_worker_count_in_the_next_run(tmp_path, folder, wa
         assert counts(job) == [2] * 16
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("way", ["leave", "warm start"])
+def test_the_steps_of_a_killed_worker_outlast_many_runs(tmp_path, folder, way):
+    folder.add(key=KEYS)
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        train_until_evicted(cluster, cluster.job(location, shards=1), folder.new())
+        if way == "leave":
+            cluster.psctl("stream", "leave", JOB)
+        warm = {} if way == "leave" else {"fresh": True, "warm_start": location / JOB}
+        job = cluster.job(location, shards=1, **warm)
+        counter = Counter(job)
+        # A shard keeps the marks of 64 runs.
+        for key in range(100, 166):
+            count(job, counter, {"key": [key]})
+        count(job, counter, folder.new(), batch_size=2)
+        assert counts(job) == [1] * 16
+
+
 def test_a_warm_start_refuses_shards_that_repeat_steps(tmp_path, folder):
     folder.add(key=KEYS)
     location = tmp_path / "checkpoints"

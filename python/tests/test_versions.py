@@ -2,11 +2,13 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 import torch
 from clusters import KEYS, Counter, counts, wait_until
 from support import in_two_workers, psctl
+from test_streams import Folder
 
 import downpour
 
@@ -138,6 +140,86 @@ def test_the_chief_evaluates_before_the_next_loop_trains(cluster, job, is_same_d
 
     seen, _ = in_two_workers(cluster, job, work)
     assert seen == ([{4}, {8}] if is_same_data else [{0}, {0}])
+
+
+def test_the_chief_evaluates_before_the_next_pass_over_a_stream(cluster, job, tmp_path):
+    folder = Folder(tmp_path / "stream")
+    folder.add(**day(0))
+
+    def work(job, barrier):
+        counter = Counter(job)
+        barrier.wait()
+        train(job, counter, folder.new())
+        results = []
+        for number in range(1, 4):
+            barrier.wait()
+            if job.is_chief:
+                folder.add(**day(number))
+                psctl(cluster, "status")
+                results.append(evaluate(job, day(number)))
+            train(job, counter, folder.new())
+        return results
+
+    results, _ = in_two_workers(cluster, job, work)
+    assert [seen for _, seen in results] == [{0}] * 3
+    assert "already trained" not in str(results[1:])
+    assert job.progress == 16 * len(KEYS)
+
+
+def test_a_late_worker_does_not_read_on_in_a_stream(cluster, job, tmp_path, caplog):
+    folder = Folder(tmp_path / "stream")
+    counter = Counter(job)
+    for number in range(2):
+        folder.add(**day(number))
+        train(job, counter, folder.new())
+    folder.add(**day(2))
+    with cluster.job(job.name, worker=1, workers=2) as late:
+        late_counter = Counter(late)
+        for _ in range(2):
+            train(late, late_counter, folder.new())
+    report, seen = evaluate(job, day(2))
+    assert seen == {0} and "already trained" not in str(report)
+    assert caplog.text.count("has already finished this loop") == 2
+    # Without the number of workers, a first loop does not wait.
+    with cluster.job(job.name, worker=1) as other:
+        train(other, Counter(other), folder.new())
+    report, seen = evaluate(job, day(2))
+    assert seen == {4} and "already trained" in str(report["warnings"])
+
+
+@pytest.mark.parametrize(
+    ("has_trained", "timeout"), [(True, 0.5), pytest.param(False, 1800, marks=pytest.mark.full)]
+)
+def test_workers_wait_only_once_for_an_idle_chief(cluster, job, caplog, has_trained, timeout):
+    counter = Counter(job)
+    if has_trained:
+        train(job, counter, day(0))
+    with cluster.job(job.name, worker=1, round_timeout=timeout) as other:
+        other_counter = Counter(other)
+        for number in range(4):
+            train(other, other_counter, day(number), seed=number)
+    assert job.progress == 16 * len(KEYS)
+    assert caplog.text.count("goes on without it") == 1
+    assert "already trained" in str(evaluate(job, day(has_trained))[0]["warnings"])
+
+
+@pytest.mark.parametrize("end", ["close", "evict"])
+def test_workers_go_on_when_the_chief_ends(cluster, job, end):
+    job.close()
+    chief = cluster.job(job.name)
+    train(chief, Counter(chief), day(0))
+    with ThreadPoolExecutor(1) as pool, cluster.job(job.name, worker=1) as other:
+        counter = Counter(other)
+        train(other, counter, day(0))
+        training = pool.submit(train, other, counter, day(1))
+        psctl(cluster, "status")
+        assert not training.done()
+        with suppress(downpour.EvictedError), chief:
+            if end == "evict":
+                psctl(cluster, "worker", "evict", "worker-0", "--job", job.name, "--yes")
+                training.result(20)
+        training.result(20)
+        assert other.progress == 8 * len(KEYS)
 
 
 def test_workers_go_on_while_the_chief_waits_for_them(cluster, job):

@@ -30,7 +30,8 @@ impl Service {
                 return Err(Status::not_found(format!("job {id} has no open session {session}")));
             };
             let standing = job.standing(&work, session);
-            let response = v1::AdvanceClaimResponse::new(standing, job.view.version);
+            let note = job.claims.note(&work);
+            let response = v1::AdvanceClaimResponse::new(standing, job.view.version, note);
             if response.standing != known || Instant::now() >= deadline {
                 return Ok(response);
             }

@@ -668,12 +668,13 @@ impl TryFrom<Body> for Command {
                     start,
                     visit,
                     name,
+                    keeps_end,
                 } = request;
                 let start = start.map(TryInto::try_into).transpose()?;
                 let limits = limits.map(TryInto::try_into).transpose()?;
                 let plan = plan.ok_or_else(|| Invalid::new("plan", "is required"))?.try_into()?;
                 let settings = StreamSettings { limits, start };
-                let visit = nonzero(visit).map(|number| Visit { number, name });
+                let visit = nonzero(visit).map(|number| Visit { number, name, keeps_end });
                 Command::DefineTaskQueue(job(id)?, session(one)?, plan, visit, settings)
             }
             Body::AdvanceClaim(request) => {

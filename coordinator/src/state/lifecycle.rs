@@ -30,9 +30,10 @@ impl State {
             claims.vacate_duty(work);
         }
         claims.advance(work, session, turn, action);
-        if known.is_none_or(|claim| !claim.claimants.contains_key(&session)) {
+        let has_longer_note = claims.note(work).len() > job.claims.note(work).len();
+        if has_longer_note || known.is_none_or(|claim| !claim.claimants.contains_key(&session)) {
             let bytes = saved_claims_bytes(&claims);
-            if known.is_none() && bytes > CLAIMS_BYTES_MAX {
+            if (has_longer_note || known.is_none()) && bytes > CLAIMS_BYTES_MAX {
                 return Err(Rejection::FailedPrecondition(format!(
                     "the claims of job {:?} cannot exceed {CLAIMS_BYTES_MAX} bytes; use fewer \
                      tables or shorter names",

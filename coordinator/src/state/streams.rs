@@ -121,7 +121,9 @@ impl State {
         }
         if let Some(task_queue) = self.cluster.task_queues.get_mut(&id) {
             let task_queue = Arc::make_mut(task_queue);
-            task_queue.continue_stream();
+            if visit.is_none_or(|visit| !visit.keeps_end) {
+                task_queue.continue_stream();
+            }
             if start.is_some_and(|start| task_queue.start_stream_at(start)) {
                 self.capture_start(id);
             }

@@ -17,7 +17,7 @@ use super::{Cluster, Job, Outcome, Rejection, Reply, State};
 
 /// The number of runs that may begin while a checkpoint is saved. A shard that is saved last must
 /// still have the marks of all of them.
-const UNSAVED_RUNS_MAX: usize = marks::RUNS_MAX * 3 / 4;
+const UNSAVED_RUNS_MAX: usize = marks::RUNS_MAX - marks::UNFINISHED_RUNS_MAX;
 
 impl State {
     /// Defines the job's task queue and lists its run, unless the job has moved on from that run.
@@ -30,7 +30,7 @@ impl State {
     ) -> Outcome {
         check_worker(self.job(id)?, session)?;
         if let Some((task_queue, visit)) = self.cluster.task_queues.get(&id).zip(visit) {
-            if task_queue.has_moved_past(&plan, visit.number) {
+            if task_queue.has_moved_past(&plan, visit) {
                 return Err(Rejection::Conflict("the job has moved on from this data".into()));
             }
             let key = plan.run_key(visit.number);
@@ -82,6 +82,11 @@ impl State {
         if task_queue.earlier_position_bytes() > CURSOR_BYTES_MAX {
             let problem = "the job cannot remember its position in yet another stream; \
                            warm-start a new job from it";
+            return Err(Rejection::FailedPrecondition(problem.into()));
+        }
+        if task_queue.unfinished_runs().len() > marks::UNFINISHED_RUNS_MAX {
+            let problem = "the job cannot remember the unfinished tasks of yet another stream; \
+                           first train this one to its end, with `follow` turned off";
             return Err(Rejection::FailedPrecondition(problem.into()));
         }
         self.set_task_queue(id, Some(task_queue));

@@ -134,6 +134,7 @@ pub(crate) enum TaskSource<'a> {
 /// Task state shared by the reader, the pipeline and the lease loop.
 pub(crate) struct Tasks {
     plan: Plan,
+    visit: Option<Visit>,
     state: Mutex<State>,
     /// Wakes the reader.
     granted: Condvar,
@@ -339,6 +340,7 @@ impl Tasks {
         };
         let tasks = Self {
             plan,
+            visit,
             state: Mutex::new(state),
             granted: Condvar::new(),
             wake_lease_loop: Notify::new(),

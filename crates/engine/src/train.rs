@@ -286,6 +286,9 @@ impl TrainBuilder {
             if layout.checked && !start_position.done {
                 self.job.data_record().record_paths(finished_paths);
             }
+            if !start_position.done {
+                self.renew_marks(&tasks)?;
+            }
             self.settle_run(&tasks, &layout, first_save)?;
         }
         // An existing metrics file is from another run and is overwritten, unless this loop

@@ -67,12 +67,18 @@ impl InheritedRuns {
         self.plans.get(&name).copied().map(RunKey)
     }
 
+    /// Returns true if `run` is the finished run on files that the model ended with.
+    #[must_use]
+    pub fn ends_with(&self, run: RunKey) -> bool {
+        self.last == Some(run.0)
+    }
+
     /// Returns true if a new job skips `run`. It skips the model's last data only `in_history`,
     /// which is right after it has skipped earlier data. A program that begins with the last data
     /// means to train the new model on it.
     #[must_use]
     pub fn skips(&self, run: RunKey, in_history: bool) -> bool {
-        self.left.contains(&run.0) || (in_history && self.last == Some(run.0))
+        self.left.contains(&run.0) || (in_history && self.ends_with(run))
     }
 }
 

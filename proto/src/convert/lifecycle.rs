@@ -100,14 +100,14 @@ impl TryFrom<v1::AdvanceClaimRequest> for Action {
 impl v1::AdvanceClaimResponse {
     /// Describes a standing as of this version of the job's view.
     #[must_use]
-    pub fn new(standing: Standing, version: u64) -> Self {
+    pub fn new(standing: Standing, version: u64, note: &str) -> Self {
         let (standing, part) = match standing {
             Standing::Done => (v1::ClaimStanding::Done, 0),
             Standing::Held(part) => (v1::ClaimStanding::Held, part),
             Standing::Busy => (v1::ClaimStanding::Busy, 0),
             Standing::Unclaimed => (v1::ClaimStanding::Unclaimed, 0),
         };
-        Self { standing: standing.into(), part, version }
+        Self { standing: standing.into(), part, version, note: note.into() }
     }
 }
 

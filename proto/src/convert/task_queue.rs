@@ -162,6 +162,7 @@ impl From<&TaskQueue> for v1::TaskQueueView {
             workers: task_queue.worker_count() as u32,
             failed_records: task_queue.attempts().failed.total,
             unpushed_sessions: task_queue.unpushed_sessions().iter().map(|id| id.0).collect(),
+            unfinished_runs: task_queue.unfinished_runs().into_iter().collect(),
             stream: task_queue.stream().map(|stream| Box::new(stream.into())),
         }
     }

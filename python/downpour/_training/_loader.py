@@ -408,7 +408,6 @@ class Loader:
             model.step.store_owned_state()
         if self.train:
             model.network.check_if_trained()
-            self._session.lead_loops()
         loop = model.step.start_loop(partial(self._open, options), self.train)
         if self.train:
             self.options = replace(self.options, first_epoch=None)
@@ -614,6 +613,7 @@ class Loader:
         self.best = None if end.best is None else _best_score(end.best)
         self.timing = None if timing is None else _timing(timing)
         self.stopped_early = end.has_stopped_early
+        is_stream = isinstance(self.source, Stream)
         if end.has_best_model:
             # The return to that model has replaced the session.
             self._session.lead_loops()
@@ -623,10 +623,15 @@ class Loader:
                 "other rows that must be trained, pass another `seed`",
                 self._session.name,
             )
+        elif end.is_already_done and is_stream:
+            _log.warning(
+                "the chief of job %r has already finished this loop over the stream, so the loader "
+                "yields nothing",
+                self._session.name,
+            )
         elif end.is_skipped or end.is_already_done:
             if end.is_skipped:
                 state = "has moved on from this data"
-                is_stream = isinstance(self.source, Stream)
                 fix = "finish the job's current data first" if is_stream else "pass another `seed`"
             elif self.stopped_early:
                 state = "has already stopped early on this data"

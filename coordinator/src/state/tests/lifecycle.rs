@@ -90,6 +90,26 @@ fn restarted_worker_takes_over_its_duty_at_once() {
 }
 
 #[test]
+fn only_the_holder_of_a_duty_sets_its_note() {
+    let (mut machine, _) = Machine::with_job(1, 1);
+    let other = machine.open(JOB);
+    let holder = machine.open(JOB);
+    let work = Work::Duty("begin-loops".into());
+    let mut act = |session, turn, action| {
+        let request = ClaimTurn { job: JOB, work: work.clone(), session, turn };
+        machine.apply_ok(Command::AdvanceClaim(request, action));
+        machine.check_snapshot();
+        machine.state.cluster().jobs[&JOB].claims.note(&work).to_owned()
+    };
+    let note = |text: &str| Action::Declare { parts: 1, definition: text.into() };
+    assert_eq!(act(holder, 1, TAKE), "");
+    assert_eq!(act(holder, 3, note("second")), "second");
+    assert_eq!(act(holder, 2, note("first")), "second");
+    assert_eq!(act(other, 9, note("other")), "second");
+    assert_eq!(act(holder, 4, Action::Release), "");
+}
+
+#[test]
 fn hold_waits_for_all_workers_and_ends_with_its_session() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let evaluator = machine.open(JOB);
@@ -117,7 +137,7 @@ fn late_worker_cannot_bring_back_a_run_that_was_left() {
     let (mut machine, _) = Machine::with_job(1, 1);
     let session = machine.open(JOB);
     let mut enter = |data: &str, number| {
-        let visit = Visit { number, name: Some(number) };
+        let visit = Visit { number, name: Some(number), keeps_end: false };
         let plan = Plan { data: data.into(), ..plan(1, 1) };
         machine.apply(Command::DefineTaskQueue(JOB, session, plan, Some(visit), Default::default()))
     };

@@ -26,8 +26,18 @@ impl Coordinators {
         let session = session.0;
         let plan = Some(plan.into());
         let name = visit.and_then(|visit| visit.name);
+        let keeps_end = visit.is_some_and(|visit| visit.keeps_end);
         let visit = visit.map_or(0, |visit| visit.number);
-        let request = v1::DefineTaskQueueRequest { job, session, plan, limits, start, visit, name };
+        let request = v1::DefineTaskQueueRequest {
+            job,
+            session,
+            plan,
+            limits,
+            start,
+            visit,
+            name,
+            keeps_end,
+        };
         let reply = self
             .call("define the task queue", |mut member| {
                 let request = request.clone();

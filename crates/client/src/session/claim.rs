@@ -39,7 +39,7 @@ impl Session {
     pub async fn take_duty(&self, name: &str) -> Result<bool, Error> {
         // No session waits for a duty, so the patience does not apply.
         let claim = self.claim(Work::Duty(name.into()), Duration::from_secs(1));
-        let mut standing = claim.standing().await?;
+        let mut standing = claim.read().await?.standing();
         if !matches!(standing, ClaimStanding::Held | ClaimStanding::Busy) {
             standing = claim.send(claim.request(ClaimAction::Take)).await?.standing();
         }
@@ -49,7 +49,7 @@ impl Session {
 
 impl Claim {
     /// Creates the claim, unless the job has it or has the variables that it would fill. Returns
-    /// true if work is left.
+    /// true if work is left. For the holder of a duty, `definition` becomes the duty's note.
     pub async fn declare(&self, parts: u32, definition: String) -> Result<bool, Error> {
         let request = self.request(ClaimAction::Declare);
         let response = self.send(v1::AdvanceClaimRequest { parts, definition, ..request }).await?;
@@ -82,9 +82,9 @@ impl Claim {
         timeout(limit, Box::pin(granted)).await.unwrap_or(Ok(()))
     }
 
-    /// Returns what the session may do about the claim now.
-    pub async fn standing(&self) -> Result<ClaimStanding, Error> {
-        Ok(self.send(self.request(ClaimAction::Unspecified)).await?.standing())
+    /// Returns what the session may do about the claim now, and the note of a duty.
+    pub async fn read(&self) -> Result<v1::AdvanceClaimResponse, Error> {
+        self.send(self.request(ClaimAction::Unspecified)).await
     }
 
     /// Keeps the held part. Call it after each piece of work; only a few calls send a request.

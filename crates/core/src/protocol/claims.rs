@@ -121,7 +121,8 @@ fn parse_hold(id: &str) -> Option<Hold> {
 /// A session's request about a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Creates the claim, unless the job has it.
+    /// Creates the claim, unless the job has it. From the holder of a duty, it replaces the
+    /// [note](Claims::note).
     Declare {
         /// See [`Claim::parts`].
         parts: u32,
@@ -334,6 +335,13 @@ impl Claims {
                 .or_insert_with(|| Claim::new(*parts, definition.clone()));
             if work.is_evaluation() {
                 claim.act(session, turn, &Action::Watch);
+            } else if work.is_duty()
+                && let Some(own) = claim.claimants.get_mut(&session)
+                && own.role.part().is_some()
+                && turn > own.turn
+            {
+                own.turn = turn;
+                claim.definition.clone_from(definition);
             }
         } else if let Some(claim) = self.0.get_mut(work) {
             claim.act(session, turn, action);
@@ -356,6 +364,12 @@ impl Claims {
         let claim = self.get(work).filter(|_| work.is_duty())?;
         let holder = claim.claimants.iter().find(|(_, claimant)| claimant.role.part().is_some());
         holder.map(|(&session, _)| session)
+    }
+
+    /// Returns what the holder of a duty tells the other sessions, or an empty text.
+    #[must_use]
+    pub fn note(&self, work: &Work) -> &str {
+        self.get(work).filter(|_| work.is_duty()).map_or("", |claim| &claim.definition)
     }
 
     /// Returns the holds that their sessions have taken and not released.

@@ -8,8 +8,11 @@ use std::collections::BTreeMap;
 
 use crate::sim_bugs::{Bug, planted};
 
-/// The number of runs whose marks are kept. A job may return to the tasks of a stream much later.
+/// The number of runs whose marks are kept, counted from their start or last
+/// [renewal](TaskStep::renewal).
 pub const RUNS_MAX: usize = 64;
+/// How many of those may be earlier runs on streams, with tasks that the job can return to.
+pub const UNFINISHED_RUNS_MAX: usize = RUNS_MAX / 4;
 /// Maximum number of marks of a run. They pile up only while an old task stays unfinished.
 pub const MARKS_MAX: usize = 16_384;
 /// Maximum number of marks when a run begins. A checkpoint may span the start of the next few.
@@ -28,6 +31,18 @@ pub struct TaskStep {
     pub rows: u64,
     /// See [`TaskQueue::floor`](super::task_queue::TaskQueue::floor).
     pub floor: u64,
+}
+
+impl TaskStep {
+    /// Returns a step without rows, which keeps the marks of `run` as if it had just begun.
+    #[must_use]
+    pub fn renewal(run: u64) -> Self {
+        Self { run, ..Self::default() }
+    }
+
+    fn is_renewal(&self) -> bool {
+        *self == Self::renewal(self.run)
+    }
 }
 
 /// The marks of one run.
@@ -60,7 +75,7 @@ impl Marks {
     #[must_use]
     pub fn contains(&self, step: &TaskStep) -> bool {
         let applied = self.applied_rows(step.run, step.task);
-        applied >= Some(step.rows) && !planted(Bug::IgnoreMarks)
+        applied >= Some(step.rows) && !step.is_renewal() && !planted(Bug::IgnoreMarks)
     }
 
     /// Returns true if a push that covers `steps` has nothing new. A gradient cannot be divided, so
@@ -128,6 +143,12 @@ impl Marks {
 
     /// Records that `step` has been applied.
     pub fn record(&mut self, step: &TaskStep) {
+        if step.is_renewal() {
+            if let Some(index) = self.0.iter().rposition(|marks| marks.run == step.run) {
+                self.0[index..].rotate_left(1);
+            }
+            return;
+        }
         let marks = self.begin_run(step.run);
         raise(&mut marks.rows, step);
         if marks.asynchronous_rows.get(&step.task).is_some_and(|&rows| rows <= step.rows) {
@@ -224,6 +245,20 @@ mod tests {
         for other in [step(1, 2, 10), step(1, 5, 20), step(1, 6, 10), step(2, 0, 10)] {
             assert!(!common.contains(&other), "{other:?}");
         }
+    }
+
+    #[test]
+    fn renewed_marks_outlast_any_number_of_runs() {
+        let mut marks = Marks::default();
+        marks.record(&step(0, 0, 10));
+        let renewed = marks.0[0].clone();
+        for run in 1..=2 * RUNS_MAX as u64 {
+            assert!(!marks.is_repeat(&[TaskStep::renewal(0)]));
+            marks.record(&TaskStep::renewal(0));
+            marks.record(&step(run, 0, 1));
+        }
+        marks.record(&TaskStep::renewal(1));
+        assert_eq!((marks.of_run(0), marks.of_run(1)), (Some(&renewed), None));
     }
 
     #[test]

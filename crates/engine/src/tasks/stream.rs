@@ -236,7 +236,7 @@ impl Tasks {
             session.job(),
             session.id(),
             &self.plan,
-            None,
+            self.visit,
             limits,
             start,
         );

@@ -112,8 +112,8 @@ impl EvaluateBuilder {
         self
     }
 
-    /// Makes the report warn if the job has trained on the data before this program has come to
-    /// it, as after a restart. It knows only loops with the default seed or without shuffling.
+    /// Makes the report warn if the job is further than this program, as after a restart, so that
+    /// it has trained on the data, or may have.
     ///
     /// # Errors
     /// Fails if the coordinators are unreachable.
@@ -124,15 +124,18 @@ impl EvaluateBuilder {
             return Ok(self);
         }
         let data = data_id(dataset.as_ref())?;
-        for seed in [Some(TrainBuilder::READ_DEFAULT.seed), None] {
-            if passes.is_behind(job, RunKey::first(&order_id(&data, seed)))? {
-                let warning = "an earlier run or another worker has already trained the model on \
-                               this data, so these are not the metrics of unseen data";
-                job.warning_log().warn("evaluated after training", warning);
-                self.warnings.push(warning.into());
-                break;
-            }
-        }
+        let is_behind = |seed| passes.is_behind(job, RunKey::first(&order_id(&data, seed)));
+        let warning = if is_behind(Some(TrainBuilder::READ_DEFAULT.seed))? || is_behind(None)? {
+            "an earlier run or another worker has already trained the model on this data, so these \
+             are not the metrics of unseen data"
+        } else if passes.is_overtaken(job)? {
+            "an earlier run or another worker has already trained the model beyond this program's \
+             last loop, so these may not be the metrics of unseen data"
+        } else {
+            return Ok(self);
+        };
+        job.warning_log().warn("evaluated after training", warning);
+        self.warnings.push(warning.into());
         Ok(self)
     }
 

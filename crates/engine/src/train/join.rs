@@ -1,7 +1,10 @@
 //! Joins a loop to the job's task queue.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use downpour_core::id::ShardId;
+use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::progress::JobProgress;
 use downpour_core::protocol::task_queue::order_id;
 use downpour_core::setting::Setting;
@@ -104,6 +107,24 @@ impl TrainBuilder {
         self.job.checkpointer().save_run(approves)?;
         if approves {
             tasks.settle(self.job.connection(), Some(stream.options.limits()), None)?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the shards from forgetting how far they have applied the unfinished tasks of other
+    /// streams. The job may return to those after any number of runs.
+    pub(super) fn renew_marks(&self, tasks: &Tasks) -> Result<()> {
+        let queue = self.job.status()?.task_queue.unwrap_or_default();
+        let inherited = self.job.data_record().inherited_positions()?.unwrap_or_default();
+        let others = inherited.iter().filter(|position| position.data != tasks.plan().data);
+        let origins = others.flat_map(|position| &position.tasks).filter_map(|task| task.origin);
+        let runs =
+            BTreeSet::from_iter(origins.map(|origin| origin.run).chain(queue.unfinished_runs));
+        let session = self.job.session();
+        for run in runs {
+            let shards = Vec::from_iter((0..session.state().view.spec.shards).map(ShardId));
+            let renewal = Box::pin(session.mark(TaskStep::renewal(run), &shards));
+            self.job.cluster().block_on_interruptible(renewal)?;
         }
         Ok(())
     }

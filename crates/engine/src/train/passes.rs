@@ -13,7 +13,7 @@ use downpour_model::training_data::InheritedRuns;
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 
-use super::chief::{JOIN_TIMEOUT, wait_for_chief};
+use super::chief::{Place, Precedence, Transition};
 use super::{Steps, TrainBuilder, Validation};
 use crate::job::Job;
 use crate::{Error, Result};
@@ -39,6 +39,11 @@ pub struct Passes {
     /// The epochs that were done before the last complete loop.
     #[serde(skip)]
     earlier_epochs: u64,
+    #[serde(skip)]
+    precedence: Precedence,
+    /// The samples in the job's task queue at the end of the last loop, if that was on a stream.
+    #[serde(skip)]
+    stream_samples: Option<u64>,
 }
 
 /// One training loop.
@@ -67,7 +72,7 @@ fn plan_name(paths: &[String], shuffle_seed: Option<u64>) -> u64 {
 }
 
 /// Returns the job's status, with the answer to `query`.
-fn status_with(job: &Job, query: v1::RunQuery) -> Result<v1::JobStatus> {
+pub(super) fn status_with(job: &Job, query: v1::RunQuery) -> Result<v1::JobStatus> {
     let name = job.connection().job_name();
     let cluster = job.connection().cluster();
     let status = cluster.coordinators().run_status(&name, query);
@@ -101,6 +106,11 @@ impl Pass {
         }
     }
 
+    fn complete(&mut self) {
+        self.epochs_done = self.epochs;
+        self.is_interrupted = false;
+    }
+
     fn add_epochs(&mut self, epochs: u64, keeps_best: bool) -> Result<()> {
         self.is_interrupted &= !keeps_best;
         if keeps_best && epochs <= self.epochs_done {
@@ -127,6 +137,20 @@ fn is_left(job: &v1::JobStatus) -> bool {
 }
 
 impl Passes {
+    /// Makes this process the job's chief, and sets whether the other workers let it begin each
+    /// loop. They do so again after its next loop, and no longer once its session has ended.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn lead(&mut self, job: &Job, leads: bool) -> Result<()> {
+        self.precedence.lead(job, leads)
+    }
+
+    /// Goes on from the loops of a `saved` state.
+    pub fn load(&mut self, saved: Passes) {
+        *self = Passes { precedence: std::mem::take(&mut self.precedence), ..saved };
+    }
+
     /// Skips a loop without opening its data, if the model has trained `paths` and is now on a
     /// stream or in the middle of other data. Returns true if it did.
     ///
@@ -171,27 +195,35 @@ impl Passes {
         let mut next = self.next(RunKey::first(&builder.plan_id()?), first_epoch);
         let seed = builder.read_options.shuffle_seed();
         let name = builder.source.paths().map(|paths| plan_name(paths.texts(), seed));
-        builder.visit = Some(Visit { number: next.visit, name });
         let job = builder.job.clone();
         let status = next.status_when_ready(&job)?;
         if !std::mem::replace(&mut next.is_confirmed, true) {
             next.epochs_done = next.epochs_done.min(epoch_of(&status));
         }
         next.add_epochs(epochs, keeps_best)?;
-        let is_stream = builder.stream().is_some();
-        next.is_inherited = !is_stream && self.is_inherited(&next, &job, &status)?;
-        self.let_chief_begin(&next, &job, &status)?;
-        let started = if is_stream {
-            // Each loop on a stream goes on where the last one ended.
-            builder.start().map(Some)
-        } else if next.is_inherited || is_left(&status) {
-            // The coordinators would refuse a run of this job too, but only after the data's check.
-            Ok(None)
-        } else {
+        let stream = builder.stream();
+        next.is_inherited = stream.is_none() && self.is_inherited(&next, &job, &status)?;
+        // The coordinators would refuse a run of this job too, but only after the data's check.
+        if stream.is_none() && (next.is_inherited || is_left(&status)) {
+            self.record(next);
+            self.session = Some(job.session().id());
+            return Ok(None);
+        }
+        let follows_chief = self.let_chief_begin(&next, stream.is_some(), &job, &status)?;
+        let keeps_end = follows_chief && stream.as_ref().is_some_and(|own| !own.options.follow);
+        builder.visit = Some(Visit { number: next.visit, name, keeps_end });
+        // Each loop on a stream goes on where the last one ended.
+        if stream.is_none() {
             builder.read_options.epochs = next.epochs;
-            builder.start().map(Some)
-        };
-        let steps = match started {
+        }
+        let is_new = status.run.is_none_or(|run| !run.is_current);
+        if is_new && self.inherited.1.ends_with(next.id()) {
+            tracing::warn!(
+                "the source of the job's warm start has already trained on this data, which is \
+                 now trained again; to train each row once, begin with the data after it"
+            );
+        }
+        let steps = match builder.start().map(Some) {
             Err(Error::Cluster(ClientError::Rejected {
                 code: RejectionKind::Conflict, ..
             })) if is_left(&next.status(&job)?) => None,
@@ -199,35 +231,66 @@ impl Passes {
         };
         self.record(next);
         self.session = Some(job.session().id());
+        if steps.is_some() {
+            let place = self.place_of(&next);
+            self.precedence.announce(&job, place)?;
+        }
         Ok(steps)
     }
 
-    /// Waits for the chief if `next` would give the job new work.
-    fn let_chief_begin(&self, next: &Pass, job: &Job, status: &v1::JobStatus) -> Result<()> {
+    /// Returns the place of `pass`, which is the last loop or the next one.
+    fn place_of(&self, pass: &Pass) -> Place {
+        let switches = self.visits.values().sum::<u64>() + u64::from(pass.plan != self.last.plan);
+        Place { switches, epochs: pass.epochs, run: pass.id().0 }
+    }
+
+    /// Waits for the chief if `next` would give the job new work. Returns true if this worker
+    /// follows the chief into that loop.
+    fn let_chief_begin(
+        &mut self,
+        next: &Pass,
+        is_stream: bool,
+        job: &Job,
+        status: &v1::JobStatus,
+    ) -> Result<bool> {
+        // Only workers that were launched together are known to share their first loop.
+        let is_launched = job.session().round_options().membership.is_some();
+        if self.precedence.is_chief() || job.stopping() || (self.visits.is_empty() && !is_launched)
+        {
+            return Ok(false);
+        }
         let is_current = status.run.is_some_and(|run| run.is_current);
         let adds_work = match &status.task_queue {
             // An untrained model is not worth waiting for.
-            None => !job.stopping() && job.warm_starter().is_warm_started()?,
-            Some(queue) if is_current => {
+            None => job.warm_starter().is_warm_started()?,
+            Some(queue) if is_current && !is_stream => {
                 let is_stopped = queue.validation.as_ref().is_some_and(|state| state.stopped);
                 let has_fewer = queue.plan.as_ref().is_some_and(|plan| plan.epochs < next.epochs);
-                queue.is_finished() && queue.stream.is_none() && has_fewer && !is_stopped
+                queue.is_finished() && has_fewer && !is_stopped
             }
             Some(queue) => queue.is_finished(),
         };
-        // Only workers that were launched together are known to share their first loop.
-        let is_launched = job.session().round_options().membership.is_some();
-        if !adds_work || next.is_inherited || is_left(status) {
-            return Ok(());
-        }
-        let grace = match self.session {
-            None if !is_launched && self.visits.is_empty() => return Ok(()),
-            Some(session) if session == job.session().id() => Duration::ZERO,
-            None if !is_launched => Duration::ZERO,
+        let transition = Transition {
+            last: self.place_of(&self.last),
+            next: self.place_of(next),
+            queue: status.task_queue.as_ref(),
+            adds_work,
             // After a start or a restore, the chief may still be joining the job.
-            _ => JOIN_TIMEOUT,
+            expects_chief: self.session.map_or(is_launched, |last| last != job.session().id()),
         };
-        wait_for_chief(job, status.task_queue.as_ref(), grace)
+        self.precedence.wait_for_chief(job, &transition)
+    }
+
+    /// Returns true if other workers have gone on from this program's last loop.
+    pub(super) fn is_overtaken(&self, job: &Job) -> Result<bool> {
+        if self.visits.is_empty() {
+            return Ok(false);
+        }
+        let status = self.last.status(job)?;
+        let is_current = status.run.is_some_and(|run| run.is_current);
+        let samples = status.task_queue.as_ref().map_or(0, |queue| queue.samples);
+        let has_read_on = is_current && self.stream_samples.is_some_and(|known| samples > known);
+        Ok(is_left(&status) || has_read_on)
     }
 
     /// Returns true if the job has begun a plan that this program has not turned to.
@@ -240,9 +303,10 @@ impl Passes {
     }
 
     /// Records that the last loop has reached its end. Otherwise the next one continues its epochs.
-    pub fn complete(&mut self) {
-        self.earlier_epochs = std::mem::replace(&mut self.last.epochs_done, self.last.epochs);
-        self.last.is_interrupted = false;
+    pub fn complete(&mut self, steps: &Steps) {
+        self.earlier_epochs = self.last.epochs_done;
+        self.last.complete();
+        self.stream_samples = steps.start_position().is_stream.then(|| steps.job_samples().0);
     }
 
     /// Undoes [`Passes::complete`], because the last step of the loop has failed after all.
@@ -269,6 +333,7 @@ impl Passes {
     pub fn rewind(&mut self, job: &Job) -> Result<()> {
         self.last.epochs_done = epoch_of(&self.last.status(job)?);
         self.last.is_interrupted = false;
+        self.stream_samples = None;
         Ok(())
     }
 
@@ -307,6 +372,7 @@ impl Passes {
     fn record(&mut self, pass: Pass) {
         self.visits.insert(pass.plan, pass.visit);
         self.last = pass;
+        self.stream_samples = None;
     }
 }
 
@@ -324,7 +390,7 @@ mod tests {
 
     fn completed(passes: &Passes, plan: &str, epochs: u64) -> Passes {
         let mut next = started(passes, plan, epochs, false).unwrap();
-        next.complete();
+        next.last.complete();
         next
     }
 
@@ -343,6 +409,18 @@ mod tests {
         let second = completed(&completed(&first, "b", 1), "a", 1);
         assert_eq!(second.last.epochs, 1);
         assert_ne!(second.last.id(), first.last.id());
+    }
+
+    #[test]
+    fn a_place_is_the_same_before_and_after_its_loop() {
+        let mut passes = Passes::default();
+        for (plan, expected) in [("a", (1, 1)), ("a", (1, 2)), ("b", (2, 1)), ("a", (3, 1))] {
+            let after = completed(&passes, plan, 1);
+            let place = passes.place_of(&after.last);
+            assert_eq!((place.switches, place.epochs), expected);
+            assert_eq!(place, after.place_of(&after.last));
+            passes = after;
+        }
     }
 
     #[test]

@@ -148,7 +148,7 @@ impl<'a> Worker<'a> {
                 session.job(),
                 session.id(),
                 &data.plan,
-                Some(Visit { number: 1, name: None }),
+                Some(Visit { number: 1, name: None, keeps_end: false }),
                 None,
                 data.first_cursor().map(Into::into),
             )

@@ -1,7 +1,7 @@
 //! A model's position in a stream, and an operator's changes to it (docs/internals/protocol.md
 //! 7.12).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -130,6 +130,14 @@ impl TaskQueue {
     #[must_use]
     pub fn earlier_position_bytes(&self) -> usize {
         self.earlier_positions.iter().map(|(data, position)| data.len() + position.bytes()).sum()
+    }
+
+    /// Returns the runs under which shards mark the unfinished tasks of the streams that the job
+    /// has left.
+    #[must_use]
+    pub fn unfinished_runs(&self) -> BTreeSet<u64> {
+        let tasks = self.earlier_positions.values().flat_map(|position| &position.tasks);
+        tasks.filter_map(|(task, _)| task.origin).map(|origin| origin.run).collect()
     }
 
     /// Takes over the positions of `previous`, so that a job can return to a stream.
@@ -271,7 +279,10 @@ mod tests {
         let unfinished = Some(TaskProgress { position: 1, clock: 0, rows: 4 });
         queue.advance(WORKER, &Advance { turn: 3, leave: true, unfinished, ..Default::default() });
         queue.change_stream(&StreamChange::Skip(5..9)).unwrap();
-        let returned = queue.followed_by(plan("new", 8)).followed_by(plan("old", 70));
+        let other = queue.followed_by(plan("new", 8));
+        assert_eq!(other.unfinished_runs(), BTreeSet::from([queue.run()]));
+        let returned = other.followed_by(plan("old", 70));
+        assert!(returned.unfinished_runs().is_empty());
         assert_eq!(returned.positions()["old"], queue.positions()["old"]);
         assert_eq!((returned.leased_and_pending(), returned.offset(0)), ((0, 2), 4));
         let origin = TaskOrigin { run: queue.run(), task: 1, seed: Some(9) };

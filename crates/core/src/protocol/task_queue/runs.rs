@@ -37,6 +37,9 @@ pub struct Visit {
     pub number: u64,
     /// A hash of the paths and the seed by which the program names the plan, if it has paths.
     pub name: Option<u64>,
+    /// Whether the worker only helps with a pass over a stream that the chief has begun. It then
+    /// neither lets the stream go on from the end of that pass, nor brings the job back to it.
+    pub keeps_end: bool,
 }
 
 /// Identifies a dataset together with the order of its rows.
@@ -99,10 +102,10 @@ impl TaskQueue {
 
     /// Returns true if a worker must skip this visit to `plan`.
     #[must_use]
-    pub fn has_moved_past(&self, plan: &Plan, visit: u64) -> bool {
+    pub fn has_moved_past(&self, plan: &Plan, visit: Visit) -> bool {
         // A stream that the job has left may have grown since, as it does between daily runs.
         let is_open = plan.is_stream() && (self.is_finished() || self.plan.data == plan.data);
-        !is_open && self.runs.left.contains(&plan.run_key(visit))
+        (visit.keeps_end || !is_open) && self.runs.left.contains(&plan.run_key(visit.number))
     }
 
     /// Records that this queue is `visit` to its plan.
@@ -132,22 +135,26 @@ mod tests {
         Plan { tasks: 1, buffer_tasks: 1, ..Plan::stream(data.into(), 1) }
     }
 
+    fn visit(number: u64) -> Visit {
+        Visit { number, name: None, keeps_end: false }
+    }
+
     fn after(first: Plan) -> TaskQueue {
         let mut queue = TaskQueue::new(first, 0);
-        queue.name_run(Visit { number: 1, name: Some(7) });
+        queue.name_run(Visit { name: Some(7), ..visit(1) });
         queue.followed_by(files("next"))
     }
 
     #[test]
     fn run_is_left_as_soon_as_its_queue_is_replaced() {
         let mut queue = after(files("a@1"));
-        assert!(queue.has_moved_past(&files("a@2"), 1));
-        assert!(!queue.has_moved_past(&files("a"), 2));
+        assert!(queue.has_moved_past(&files("a@2"), visit(1)));
+        assert!(!queue.has_moved_past(&files("a"), visit(2)));
         for number in 1..RUNS_MAX as u64 {
             assert!(queue.runs.has_room_for(queue.plan.run_key(number)));
-            queue.name_run(Visit { number, name: None });
+            queue.name_run(visit(number));
         }
-        assert!(queue.has_moved_past(&files("a"), 1), "no run is forgotten");
+        assert!(queue.has_moved_past(&files("a"), visit(1)), "no run is forgotten");
         assert!(!queue.runs.has_room_for(files("b").run_key(1)));
         assert!(queue.runs.has_room_for(queue.runs.current.unwrap()));
     }
@@ -157,7 +164,7 @@ mod tests {
         let mut queue = after(files("a"));
         assert_eq!(queue.runs.plans[&7], files("a").run_key(1));
         for name in [8, 9, 7] {
-            queue.name_run(Visit { number: 2, name: Some(name) });
+            queue.name_run(Visit { name: Some(name), ..visit(2) });
         }
         let next = files("next").run_key(1);
         assert_eq!(*queue.runs.plans, BTreeMap::from([(7, next), (8, next)]));
@@ -167,8 +174,9 @@ mod tests {
     fn job_returns_to_a_stream_only_between_runs() {
         let stream = Plan::stream("s".into(), 1);
         let mut queue = after(stream.clone());
-        assert!(queue.has_moved_past(&stream, 1));
+        assert!(queue.has_moved_past(&stream, visit(1)));
         queue.epoch = 1;
-        assert!(!queue.has_moved_past(&stream, 1));
+        assert!(!queue.has_moved_past(&stream, visit(1)));
+        assert!(queue.has_moved_past(&stream, Visit { keeps_end: true, ..visit(1) }));
     }
 }
