@@ -160,6 +160,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for message in ["TaskQueueRecord", "TaskQueueView", "AdvanceTaskQueueRequest"] {
         builder = builder.boxed(format!(".downpour.v1.{message}.stream"));
     }
+    // Most jobs have no failures either.
     builder = builder.boxed(".downpour.v1.AdvanceTaskQueueRequest.attempts");
     builder = builder.boxed(".downpour.v1.TaskQueueRecord.failed_records");
     for name in IN_CHECKPOINTS {
