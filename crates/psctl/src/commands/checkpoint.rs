@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context as _, anyhow, bail};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::repository::{Latest, Repository};
