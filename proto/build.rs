@@ -103,6 +103,8 @@ const OMITTED_IF_UNSET: &[&str] = &[
     "StreamRecord.skipped_ranges",
     "StreamRecord.skipped",
     "StreamRecord.may_leave",
+    "QualityRecord.doubt",
+    "QualityRecord.good_windows",
     "StreamTask.cut_ms",
     "StreamTask.origin",
     "TaskQueueRecord.runs",

@@ -76,7 +76,7 @@ impl RaftMetrics {
 type StreamGauge = (&'static str, &'static str, fn(&StreamState) -> Option<f64>);
 
 /// The gauges of each job that reads a stream.
-const STREAM_GAUGES: [StreamGauge; 7] = [
+const STREAM_GAUGES: [StreamGauge; 8] = [
     ("lag_records", "Untrained records at a worker's last look at the source", |stream| {
         Some(stream.lag_records() as f64)
     }),
@@ -94,6 +94,9 @@ const STREAM_GAUGES: [StreamGauge; 7] = [
     }),
     ("withheld", "1 if a breach of the quality limit withholds checkpoints", |stream| {
         Some(stream.quality.breach.is_some().into())
+    }),
+    ("doubted", "1 if a miss within chance withholds checkpoints until good windows", |stream| {
+        Some(stream.quality.doubt.is_some().into())
     }),
 ];
 

@@ -220,3 +220,14 @@ tests:
         exp_alerts:
           - exp_labels: {job: bad, severity: critical}
             exp_annotations: {summary: "A job has breached its quality limit, so model servers get no new version."}
+  # One doubt lasts, and the other ends after five hours.
+  - interval: 1m
+    input_series:
+      - {series: 'downpour_coordinator_stream_doubted{job="bad"}', values: 1x400}
+      - {series: 'downpour_coordinator_stream_doubted{job="good"}', values: 1x300 0x99}
+    alert_rule_test:
+      - eval_time: 390m
+        alertname: DownpourQualityInDoubt
+        exp_alerts:
+          - exp_labels: {job: bad, severity: warning}
+            exp_annotations: {summary: A job keeps missing its quality limit narrowly.}

@@ -163,3 +163,11 @@ groups:
           severity: critical
         annotations:
           summary: A job has breached its quality limit, so model servers get no new version.
+      # Good windows end a doubt, so only a lasting one needs an operator.
+      - alert: DownpourQualityInDoubt
+        expr: max by (namespace, job, exported_job) (downpour_coordinator_stream_doubted) > 0
+        for: 6h
+        labels:
+          severity: warning
+        annotations:
+          summary: A job keeps missing its quality limit narrowly.

@@ -211,13 +211,11 @@ impl Request {
                     Repository::new(Store::connect(&self.location, Access::Read).await?);
                 let checkpoint = CheckpointName::new(&self.checkpoint)?;
                 let mut manifest = repository.manifest(&self.job, &checkpoint).await?;
-                let breach = manifest.stream().and_then(|stream| stream.quality.breach.clone());
-                if let Some(breach) = breach.filter(|_| !self.is_named) {
+                let miss = manifest.stream().and_then(|stream| stream.quality.objection().cloned());
+                if let Some(miss) = miss.filter(|_| !self.is_named) {
                     manifest = repository.approved(&self.job).await?.manifest;
                     let name = &manifest.checkpoint;
-                    tracing::warn!(
-                        "exporting the last approved checkpoint {name}, because {breach}"
-                    );
+                    tracing::warn!("exporting the last approved checkpoint {name}, because {miss}");
                 }
                 Ok::<_, Failure>((exporter, repository, manifest))
             };

@@ -26,7 +26,7 @@ from exactly_once import SCHEMA
 from test_streams import CLICKS, Clicks, Folder, count
 
 import downpour
-from downpour.errors import DataError, UsageError
+from downpour.errors import DataError, DownpourError, UsageError
 
 
 @pytest.fixture
@@ -414,6 +414,57 @@ def test_the_limit_judges_evaluation_mode(cluster, job, folder):
     for batch in job.loader(folder.new(min_auc=0.7), CLICKS, 256):
         model.step(batch)
     assert "the AUC was" in stream_command(cluster, job, "show")["breach"]
+
+
+def test_the_limit_allows_for_chance(tmp_path, folder, caplog):
+    location = tmp_path / "checkpoints"
+    keys = np.resize(KEYS, 64 * len(KEYS))
+    rounds = np.arange(len(keys)) // len(KEYS)
+
+    def clicks(wrong):
+        """Returns labels for which the model has an AUC of `1 - wrong / 64`."""
+        return keys % 2 ^ (rounds < wrong)
+
+    def learn(labels, min_auc=0.7):
+        folder.add(key=keys, click=labels)
+        for batch in job.loader(folder.new(min_auc=min_auc), CLICKS, len(keys)):
+            model.step(batch)
+        return job.save()
+
+    def served():
+        [live] = json.loads(run_psctl("model", "status", location, JOB, "-o", "json").stdout)
+        return live["version"]
+
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        model = Clicks(job)
+        learn(clicks(6), min_auc=None)
+        good = learn(clicks(6))
+        learn(clicks(20))
+        stream = stream_command(cluster, job, "show")
+        assert "the AUC was 0.6875" in stream["doubt"] and not stream["breach"]
+        assert served() == good
+        job.export(tmp_path / "model", outputs="logits")
+        assert f"exporting the last approved checkpoint {good}" in caplog.text
+        with pytest.raises(DownpourError, match="withheld"):
+            list(job.loader({"key": keys, "click": clicks(6)}, CLICKS))
+
+        # The doubt and its good windows are part of a checkpoint.
+        cluster.restore(location, learn(clicks(6)))
+        job = cluster.job(location)
+        model = Clicks(job)
+        assert served() == good
+        good = learn(clicks(6))
+        assert served() == good
+
+        learn(keys % 2 * (rounds < 2))
+        stream = stream_command(cluster, job, "show")
+        assert "16 of the 100 positives" in stream["shortage"] and stream["shortage"] in caplog.text
+        assert not stream["doubt"] and not stream["breach"]
+        assert served() == good
+        assert learn(clicks(6)) == served()
+        window = stream_command(cluster, job, "show")["windows"][-1]
+        assert (window["samples"], window["positives"]) == (2048, 528)
 
 
 def test_fit_skips_a_failing_record_but_not_a_failing_model(cluster, job, folder, caplog):

@@ -129,7 +129,7 @@ impl State {
             }
         }
         if let Some(quality) = self.quality_mut(id) {
-            quality.limits = limits;
+            quality.set_limits(limits);
         }
         Ok(reply)
     }

@@ -135,8 +135,10 @@ impl State {
         };
         let revision = |queue: &TaskQueue| queue.stream().map(|stream| stream.revision);
         let breach = |queue: &TaskQueue| queue.stream()?.quality.breach.clone();
+        let doubt = |queue: &TaskQueue| queue.stream()?.quality.doubt.clone();
         let was_finished = task_queue.is_finished();
         let was_breached = breach(task_queue).is_some();
+        let was_doubted = doubt(task_queue).is_some();
         let revision_before = revision(task_queue);
         Arc::make_mut(task_queue).advance(session, &request);
         let task_queue = Arc::clone(task_queue);
@@ -146,6 +148,13 @@ impl State {
         if let Some(breach) = breach(&task_queue).filter(|_| !was_breached) {
             let name = &self.job(id)?.view.spec.name;
             let text = format!("the checkpoints of job {name} are withheld, because {breach}");
+            self.record_event("checkpoint", text);
+        } else if doubt(&task_queue).is_some() != was_doubted {
+            let name = &self.job(id)?.view.spec.name;
+            let text = match doubt(&task_queue) {
+                Some(doubt) => format!("job {name} is in doubt, because {}", doubt.reason),
+                None => format!("good windows have ended the doubt about job {name}"),
+            };
             self.record_event("checkpoint", text);
         }
         // A run whose training is discarded must not age the rows of the model before it.
@@ -213,9 +222,9 @@ impl Cluster {
 
 fn check_may_leave_stream(task_queue: &TaskQueue, differences: &[String]) -> Result<(), Rejection> {
     let Some(stream) = task_queue.stream() else { return Ok(()) };
-    if let Some(breach) = &stream.quality.breach {
+    if let Some(reason) = stream.quality.objection() {
         return Err(Rejection::FailedPrecondition(format!(
-            "the job's checkpoints are withheld, because {breach}; run `psctl checkpoint accept` \
+            "the job's checkpoints are withheld, because {reason}; run `psctl checkpoint accept` \
              or restore an earlier one before training on other data"
         )));
     }

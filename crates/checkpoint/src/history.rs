@@ -24,7 +24,7 @@ pub struct History<'a> {
     ownership: Option<Ownership>,
     end: Option<CheckpointName>,
     has_yielded: bool,
-    /// The checkpoint that a manifest has approved. That covers the earlier ones up to a breach.
+    /// The checkpoint that a manifest has approved. That covers the earlier ones up to a miss.
     approved: Option<CheckpointName>,
     approvers: Vec<CheckpointName>,
 }
@@ -109,7 +109,7 @@ impl<'a> History<'a> {
             let Some((name, Ok(manifest))) = &next else { return Ok(next) };
             let withheld = manifest.stream().filter(|stream| stream.is_withheld());
             let Some(StreamState { quality, .. }) = withheld else { return Ok(next) };
-            let is_sound = quality.breach.is_none() && quality.tasks_approved.is_some();
+            let is_sound = quality.objection().is_none() && quality.tasks_approved.is_some();
             if self.approved.as_ref().is_some_and(|approved| approved == name || is_sound) {
                 return Ok(next);
             }

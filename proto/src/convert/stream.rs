@@ -2,7 +2,8 @@ use std::ops::Range;
 
 use downpour_core::model::spec::check_range;
 use downpour_core::protocol::quality::{
-    BINS, Candidate, Finite, Limits, Quality, Scores, Times, WINDOWS_MAX, Window,
+    BINS, Candidate, DOUBT_WINDOWS, Doubt, Finite, Limits, Quality, Scores, Times, WINDOWS_MAX,
+    Window,
 };
 use downpour_core::protocol::task_queue::{
     CURSOR_BYTES_MAX, DEFINITIONS_BYTES_MAX, OFFSETS_MAX, Proposal, SKIPPED_RANGES_MAX,
@@ -154,6 +155,8 @@ impl From<&StreamState> for v1::StreamView {
             may_leave: stream.may_leave,
             windows: quality.windows.iter().map(Into::into).collect(),
             breach: quality.breach.clone(),
+            doubt: quality.doubt.as_ref().map(|doubt| doubt.reason.clone()),
+            shortage: quality.shortage(),
             approved: quality.approved.as_ref().map(|approved| approved.checkpoint.clone()),
         }
     }
@@ -228,6 +231,8 @@ impl From<Quality> for v1::QualityRecord {
             tasks_before: quality.tasks_before,
             windows: quality.windows.iter().map(Into::into).collect(),
             breach: quality.breach,
+            good_windows: quality.doubt.as_ref().map_or(0, |doubt| doubt.good_windows),
+            doubt: quality.doubt.map(|doubt| doubt.reason),
             tasks_approved: quality.tasks_approved,
             approved: quality.approved.map(candidate),
             candidates: quality.candidates.into_iter().map(candidate).collect(),
@@ -240,10 +245,14 @@ impl TryFrom<v1::QualityRecord> for Quality {
 
     fn try_from(record: v1::QualityRecord) -> Result<Self, Invalid> {
         check_range("quality.windows", record.windows.len() as u64, 0, WINDOWS_MAX as u64)?;
+        let good_windows = record.good_windows;
+        check_range("quality.good_windows", good_windows.into(), 0, DOUBT_WINDOWS.into())?;
         let candidate = |v1::Candidate { checkpoint, tasks }| Candidate { checkpoint, tasks };
         let window = |window: v1::QualityWindow| Window {
             ended: Times { clock_ms: window.clock_ms, written_ms: window.written_ms },
             samples: window.samples,
+            negatives: window.negatives,
+            positives: window.positives,
             log_loss: window.log_loss.and_then(Finite::new),
             auc: window.auc.and_then(Finite::new),
             calibration: window.calibration.and_then(Finite::new),
@@ -258,6 +267,7 @@ impl TryFrom<v1::QualityRecord> for Quality {
             tasks_before: record.tasks_before,
             windows: record.windows.into_iter().map(window).collect(),
             breach: record.breach,
+            doubt: record.doubt.map(|reason| Doubt { reason, good_windows }),
             tasks_approved: record.tasks_approved,
             approved: record.approved.map(candidate),
             candidates: record.candidates.into_iter().map(candidate).collect(),
@@ -285,6 +295,8 @@ impl From<&Window> for v1::QualityWindow {
             clock_ms: window.ended.clock_ms,
             written_ms: window.ended.written_ms,
             samples: window.samples,
+            negatives: window.negatives,
+            positives: window.positives,
             log_loss: window.log_loss.map(Finite::get),
             auc: window.auc.map(Finite::get),
             calibration: window.calibration.map(Finite::get),
@@ -293,20 +305,43 @@ impl From<&Window> for v1::QualityWindow {
 }
 
 impl From<Scores> for v1::Scores {
-    fn from(Scores { samples, loss, predicted, bins }: Scores) -> Self {
-        Self { samples, loss, predicted, bins: bins.into_flattened() }
+    fn from(scores: Scores) -> Self {
+        Self {
+            samples: scores.samples,
+            loss: scores.loss,
+            predicted: scores.predicted,
+            bins: scores.bins.into_flattened(),
+            class_squares: scores.class_squares.map(Finite::get).into(),
+            loss_moments: scores.loss_moments.map(Finite::get).into(),
+        }
     }
 }
 
 impl TryFrom<v1::Scores> for Scores {
     type Error = Invalid;
 
-    fn try_from(
-        v1::Scores { samples, loss, predicted, bins }: v1::Scores,
-    ) -> Result<Self, Invalid> {
+    fn try_from(scores: v1::Scores) -> Result<Self, Invalid> {
+        let v1::Scores { samples, loss, predicted, bins, class_squares, loss_moments } = scores;
         if ![0, 2 * BINS].contains(&bins.len()) {
             return Err(Invalid::new("scores.bins", format!("must have {} entries", 2 * BINS)));
         }
-        Ok(Self { samples, loss, predicted, bins: bins.as_chunks().0.to_vec() })
+        Ok(Self {
+            samples,
+            loss,
+            predicted,
+            bins: bins.as_chunks().0.to_vec(),
+            class_squares: finite_sums("scores.class_squares", &class_squares)?,
+            loss_moments: finite_sums("scores.loss_moments", &loss_moments)?,
+        })
     }
+}
+
+/// Converts `N` sums. An empty list stands for zeros.
+fn finite_sums<const N: usize>(field: &'static str, sums: &[f64]) -> Result<[Finite; N], Invalid> {
+    if sums.is_empty() {
+        return Ok([Finite::default(); N]);
+    }
+    let finite: Option<Vec<Finite>> = sums.iter().copied().map(Finite::new).collect();
+    let array = finite.and_then(|finite| <[Finite; N]>::try_from(finite).ok());
+    array.ok_or_else(|| Invalid::new(field, format!("must have {N} finite entries")))
 }

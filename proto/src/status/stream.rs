@@ -24,8 +24,12 @@ pub struct Stream {
     pub unfinished_records: u64,
     /// The latest windows of progressive validation, oldest first.
     pub windows: Vec<v1::QualityWindow>,
-    /// Why new checkpoints are withheld from model servers.
+    /// Why new checkpoints are withheld from model servers until an operator decides.
     pub breach: Option<String>,
+    /// Why they are withheld until good windows follow.
+    pub doubt: Option<String>,
+    /// What the open window lacks to meet the quality limit.
+    pub shortage: Option<String>,
     /// With a quality limit, the newest checkpoint that may be served.
     pub approved: Option<String>,
 }
@@ -45,6 +49,8 @@ impl Stream {
             unfinished_records: view.lag_records.saturating_sub(view.backlog),
             windows: view.windows.clone(),
             breach: view.breach.clone(),
+            doubt: view.doubt.clone(),
+            shortage: view.shortage.clone(),
             approved: view.approved.clone(),
         })
     }
@@ -52,6 +58,12 @@ impl Stream {
     /// Returns a warning if checkpoints are withheld.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
+        if let Some(doubt) = &self.doubt {
+            return Some(format!(
+                "checkpoints are withheld from model servers until good windows follow, because \
+                 {doubt}, which may be chance"
+            ));
+        }
         let breach = self.breach.as_ref()?;
         Some(format!(
             "checkpoints are withheld from model servers, because {breach}; see `psctl \
@@ -74,6 +86,7 @@ impl fmt::Display for Stream {
             write!(f, "\nlast window: log loss {loss}, AUC {auc}, calibration {calibration}")?;
         }
         self.approved.iter().try_for_each(|name| write!(f, "\napproved checkpoint: {name}"))?;
+        self.shortage.iter().try_for_each(|shortage| write!(f, "\nundecided: {shortage}"))?;
         self.warning().iter().try_for_each(|warning| write!(f, "\n{warning}"))
     }
 }

@@ -47,7 +47,9 @@ class Stream:
             (docs/reference/training.md#records-that-fail).
         window: The time over which the scores are averaged. A window has at least 1,000 samples.
         max_log_loss: If set, model servers get a checkpoint only after the next window has stayed
-            below this log loss, and none after a window has not.
+            below this log loss. A window stays open until it has 100 samples of each class. A miss
+            within chance withholds checkpoints until two good windows follow, and a larger one
+            until an operator decides (docs/reference/online-learning.md#the-quality-limit).
         min_auc: The same limit for the AUC.
 
     Raises:

@@ -4,7 +4,14 @@
 //! Each batch is scored before it is trained, so every score is that of a sample that the model has
 //! not seen (Blum, Kalai and Langford, "Beating the hold-out", COLT 1999).
 
+mod limits;
+#[cfg(test)]
+mod sampled;
+
 use std::collections::VecDeque;
+
+pub use limits::{CLASS_SAMPLES_MIN, Limits};
+use limits::{Verdict, effective_samples};
 
 /// The number of bins in which the AUC ranks logits.
 pub const BINS: usize = 256;
@@ -16,12 +23,8 @@ const LOGIT_MAX: f64 = 16.0;
 const RESOLUTION: f64 = 1e-7;
 /// A window stays open until it has this many samples, because fewer say too little.
 pub const WINDOW_SAMPLES_MIN: u64 = 1000;
-/// The samples of each class with which the standard error of an AUC is below 0.03.
-const CLASS_SAMPLES_MIN: u128 = 200;
-/// How far the AUC of so few samples must fall below its limit to be no accident.
-const AUC_MARGIN: f64 = 0.15;
-/// The same for the log loss: a factor, and a term for rare labels.
-const LOG_LOSS_MARGIN: (f64, f64) = (2.0, 0.1);
+/// The number of good windows in a row that end a doubt. One may be chance, as the miss may be.
+pub const DOUBT_WINDOWS: u32 = 2;
 /// The number of closed windows that are kept.
 pub const WINDOWS_MAX: usize = 60;
 
@@ -41,6 +44,11 @@ impl Finite {
     pub fn get(self) -> f64 {
         f64::from_bits(self.0)
     }
+
+    /// Adds `term`, unless the sum would not be finite.
+    fn accumulate(&mut self, term: f64) {
+        *self = Self::new(self.get() + term).unwrap_or(*self);
+    }
 }
 
 /// Weighted sums over predictions of a binary label.
@@ -54,6 +62,11 @@ pub struct Scores {
     pub predicted: u64,
     /// Empty, or the weights of the negatives and of the positives for each of the [`BINS`].
     pub bins: Vec<[u64; 2]>,
+    /// The sums of the squared weights of the negatives and of the positives. Squares have too
+    /// wide a range for whole numbers.
+    pub class_squares: [Finite; 2],
+    /// The sums of the squared weights times 1, times the log loss, and times its square.
+    pub loss_moments: [Finite; 3],
 }
 
 impl Scores {
@@ -66,17 +79,25 @@ impl Scores {
         let logit = f64::from(logit).clamp(-LOGIT_MAX, LOGIT_MAX);
         let label = f64::from(label);
         let odds = logit.exp();
+        let loss = odds.ln_1p() - label * logit;
+        let weight = f64::from(weight);
         let add = |sum: &mut u64, term: f64| {
-            *sum = sum.saturating_add((term * f64::from(weight) / RESOLUTION + 0.5) as u64);
+            *sum = sum.saturating_add((term * weight / RESOLUTION + 0.5) as u64);
         };
         self.samples += 1;
-        add(&mut self.loss, odds.ln_1p() - label * logit);
+        add(&mut self.loss, loss);
         add(&mut self.predicted, odds / (1.0 + odds));
         self.bins.resize(BINS, [0; 2]);
         let share = (logit - LOGIT_RANGE.0) / (LOGIT_RANGE.1 - LOGIT_RANGE.0);
         let [negatives, positives] = &mut self.bins[((share * BINS as f64) as usize).min(BINS - 1)];
         add(negatives, 1.0 - label);
         add(positives, label);
+        for (sum, part) in self.class_squares.iter_mut().zip([1.0 - label, label]) {
+            sum.accumulate(weight * weight * part * part);
+        }
+        for (sum, power) in self.loss_moments.iter_mut().zip([1.0, loss, loss * loss]) {
+            sum.accumulate(weight * weight * power);
+        }
     }
 
     /// Adds the samples of `other`.
@@ -88,6 +109,17 @@ impl Scores {
         for (sum, term) in self.bins.as_flattened_mut().iter_mut().zip(other.bins.as_flattened()) {
             *sum = sum.saturating_add(*term);
         }
+        for (sum, term) in self.class_squares.iter_mut().zip(other.class_squares) {
+            sum.accumulate(term.get());
+        }
+        for (sum, term) in self.loss_moments.iter_mut().zip(other.loss_moments) {
+            sum.accumulate(term.get());
+        }
+    }
+
+    /// Returns the weights of the negatives and of the positives, in units of [`RESOLUTION`].
+    fn class_weights(&self) -> [f64; 2] {
+        [0, 1].map(|class| self.bins.iter().map(|bin| bin[class] as f64).sum())
     }
 
     fn window(&self, ended: Times) -> Window {
@@ -102,6 +134,8 @@ impl Scores {
         Window {
             ended,
             samples: self.samples,
+            negatives: effective_samples(negatives * RESOLUTION, self.class_squares[0].get()),
+            positives: effective_samples(positives * RESOLUTION, self.class_squares[1].get()),
             log_loss: Finite::new(self.loss as f64 / (negatives + positives)),
             auc: Finite::new(ordered_pairs / (negatives * positives)),
             calibration: Finite::new(self.predicted as f64 / positives),
@@ -124,66 +158,23 @@ pub struct Times {
 pub struct Window {
     pub ended: Times,
     pub samples: u64,
+    /// The effective number of negatives, which is lower than their count if their weights differ.
+    pub negatives: u64,
+    /// The same for the positives.
+    pub positives: u64,
     pub log_loss: Option<Finite>,
     pub auc: Option<Finite>,
     /// The mean prediction divided by the mean label.
     pub calibration: Option<Finite>,
 }
 
-/// The length of the windows, and what each must reach.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[allow(missing_docs)]
-pub struct Limits {
-    pub window_ms: u64,
-    pub log_loss_max: Option<Finite>,
-    pub auc_min: Option<Finite>,
-}
-
-impl Limits {
-    /// Returns true if any metric is limited.
-    #[must_use]
-    pub fn is_set(&self) -> bool {
-        self.log_loss_max.or(self.auc_min).is_some()
-    }
-
-    /// Says which limit a worker's `recent` scores miss by far, and clears them once they suffice
-    /// to tell. A model can learn bad data within a window, whose averages then look good.
-    pub fn sudden_breach(&self, recent: &mut Scores) -> Option<String> {
-        if recent.samples < WINDOW_SAMPLES_MIN {
-            return None;
-        }
-        let weight = |class: usize| recent.bins.iter().map(|bin| u128::from(bin[class])).sum();
-        let weights: [u128; 2] = [weight(0), weight(1)];
-        let rarer = weights[0].min(weights[1]) * u128::from(recent.samples);
-        let has_both = rarer > CLASS_SAMPLES_MIN * (weights[0] + weights[1]);
-        let window = recent.window(Times::default());
-        if has_both || self.auc_min.is_none() {
-            *recent = Scores::default();
-        }
-        let is_too_high = |(loss, limit): (Finite, Finite)| {
-            loss.get() > limit.get() * LOG_LOSS_MARGIN.0 + LOG_LOSS_MARGIN.1
-        };
-        let is_too_low = |(auc, limit): (Finite, Finite)| auc.get() < limit.get() - AUC_MARGIN;
-        let is_clear = window.log_loss.zip(self.log_loss_max).is_some_and(is_too_high)
-            || (has_both && window.auc.zip(self.auc_min).is_some_and(is_too_low));
-        let breach = self.breach(&window).filter(|_| is_clear)?;
-        Some(format!("{breach}, for {} samples in a row", window.samples))
-    }
-
-    /// Says which limit `window` breaches. Labels that are all equal fail a limit on the AUC,
-    /// because they are a common symptom of a broken join.
-    fn breach(&self, window: &Window) -> Option<String> {
-        if let Some((loss, limit)) = window.log_loss.zip(self.log_loss_max)
-            && loss.get() > limit.get()
-        {
-            return Some(format!("the log loss was {:.4}, above {}", loss.get(), limit.get()));
-        }
-        let limit = self.auc_min?.get();
-        match window.auc.map(Finite::get) {
-            Some(auc) => (auc < limit).then(|| format!("the AUC was {auc:.4}, below {limit}")),
-            None => Some(format!("all {} labels of a window were equal", window.samples)),
-        }
-    }
+/// A miss of a limit by no more than chance.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Doubt {
+    /// Says which limit the latest such window has missed.
+    pub reason: String,
+    /// The number of good windows since then.
+    pub good_windows: u32,
 }
 
 /// A checkpoint in the location of the job's schedule.
@@ -202,7 +193,7 @@ pub struct Quality {
     pub limits: Limits,
     /// The scores of the open window.
     pub scores: Scores,
-    /// When the open window got its first scores.
+    /// When the open window got its first scores, or was last extended.
     pub opened: Times,
     /// The number of tasks that were done before the open window.
     pub tasks_before: u32,
@@ -210,6 +201,8 @@ pub struct Quality {
     pub windows: VecDeque<Window>,
     /// The first breach of a limit that the operator has not accepted.
     pub breach: Option<String>,
+    /// The doubt that good windows have not ended yet. A breach replaces it.
+    pub doubt: Option<Doubt>,
     /// A model that has only the tasks before this one may be served. If `None`, not even the
     /// model from before the stream may.
     pub tasks_approved: Option<u32>,
@@ -226,6 +219,38 @@ impl Quality {
         (self.limits.is_set() || self.breach.is_some()) && Some(tasks) > self.tasks_approved
     }
 
+    /// Says why no window approves checkpoints at present: because of a breach or a doubt.
+    #[must_use]
+    pub fn objection(&self) -> Option<&String> {
+        self.breach.as_ref().or_else(|| self.doubt.as_ref().map(|doubt| &doubt.reason))
+    }
+
+    /// Says which class the open window has too few samples of to meet the limit.
+    #[must_use]
+    pub fn shortage(&self) -> Option<String> {
+        if !self.limits.is_set() || self.scores.samples < WINDOW_SAMPLES_MIN {
+            return None;
+        }
+        let Window { negatives, positives, .. } = self.scores.window(Times::default());
+        let class = if negatives < positives { "negatives" } else { "positives" };
+        let count = negatives.min(positives);
+        (count < CLASS_SAMPLES_MIN).then(|| {
+            format!("the open window has {count} of the {CLASS_SAMPLES_MIN} {class} that it needs")
+        })
+    }
+
+    /// Replaces the limits. A doubt ends with the last limit, but a breach does not.
+    pub fn set_limits(&mut self, limits: Limits) {
+        self.limits = limits;
+        self.doubt.take_if(|_| !limits.is_set());
+    }
+
+    /// Records a breach, unless there is one already.
+    pub fn fail(&mut self, reason: String) {
+        self.breach.get_or_insert(reason);
+        self.doubt = None;
+    }
+
     /// Adds scores to the open window.
     pub fn add(&mut self, scores: &Scores, now: Times) {
         if self.scores.samples == 0 {
@@ -238,22 +263,17 @@ impl Quality {
     ///
     /// The time of the records counts as well as that of the clock. A job that works off a backlog
     /// would otherwise hide a bad hour in one window with a good week.
+    ///
+    /// A window with too few positives to decide is extended by another length.
     pub fn close_if_due(&mut self, now: Times, done: u32, is_last: bool) {
         let clock_ms = now.clock_ms.saturating_sub(self.opened.clock_ms);
         let written_ms = now.written_ms.saturating_sub(self.opened.written_ms);
         let is_due = is_last || clock_ms.max(written_ms) >= self.limits.window_ms;
-        let closes = is_due && self.scores.samples >= WINDOW_SAMPLES_MIN;
-        if closes {
-            let window = std::mem::take(&mut self.scores).window(now);
-            if self.windows.len() >= WINDOWS_MAX {
-                self.windows.pop_front();
+        if is_due && self.scores.samples >= WINDOW_SAMPLES_MIN {
+            match self.limits.judge(&self.scores, &self.windows) {
+                Verdict::Undecided => self.opened = now,
+                verdict => self.close(verdict, now, done),
             }
-            self.windows.push_back(window);
-            self.breach = self.breach.take().or_else(|| self.limits.breach(&window));
-            // A window vouches for the model that it began with. Its own last records may be bad
-            // without moving its averages.
-            self.approve(self.tasks_before);
-            self.tasks_before = done;
         }
         if is_last {
             // No further window will follow.
@@ -261,8 +281,34 @@ impl Quality {
         }
     }
 
+    fn close(&mut self, verdict: Verdict, now: Times, done: u32) {
+        if self.windows.len() >= WINDOWS_MAX {
+            self.windows.pop_front();
+        }
+        self.windows.push_back(std::mem::take(&mut self.scores).window(now));
+        match verdict {
+            Verdict::Breach(reason) => self.fail(reason),
+            Verdict::Doubt(reason) if self.breach.is_none() => {
+                self.doubt = Some(Doubt { reason, good_windows: 0 });
+                // Later windows say nothing about the models that this one has scored.
+                self.candidates.clear();
+            }
+            Verdict::Pass => {
+                self.doubt.take_if(|doubt| {
+                    doubt.good_windows += 1;
+                    doubt.good_windows >= DOUBT_WINDOWS
+                });
+            }
+            Verdict::Doubt(_) | Verdict::Undecided => {}
+        }
+        // A window vouches for the model that it began with. Its own last records may be bad
+        // without moving its averages.
+        self.approve(self.tasks_before);
+        self.tasks_before = done;
+    }
+
     fn approve(&mut self, tasks: u32) {
-        if self.breach.is_some() {
+        if self.objection().is_some() {
             return;
         }
         // An untrained model can learn fast enough to pass its first window.
@@ -285,7 +331,7 @@ impl Quality {
         let newest = self.candidates.last().or(self.approved.as_ref());
         let is_newer = newest.is_none_or(|newest| newest.tasks < candidate.tasks);
         let is_untrained = candidate.tasks == 0 && self.withholds(0);
-        if !is_newer || is_untrained || !self.limits.is_set() || self.breach.is_some() {
+        if !is_newer || is_untrained || !self.limits.is_set() || self.objection().is_some() {
             return;
         }
         self.candidates.push(candidate);
@@ -304,9 +350,10 @@ impl Quality {
         });
     }
 
-    /// Ends a breach, and approves the first `tasks` tasks and `checkpoint`.
+    /// Ends a breach or a doubt, and approves the first `tasks` tasks and `checkpoint`.
     pub fn accept(&mut self, tasks: u32, checkpoint: Option<&str>) {
         self.breach = None;
+        self.doubt = None;
         self.scores = Scores::default();
         self.candidates.clear();
         self.tasks_before = tasks;
@@ -373,6 +420,55 @@ mod tests {
         quality.accept(103, Some("99"));
         train(&mut quality, 100..130, false);
         assert!(quality.approved.unwrap().tasks > 110);
+    }
+
+    /// Trains a window of one task in which `wrong` of 1,000 samples of each class are misplaced.
+    fn train_window(quality: &mut Quality, wrong: u32) {
+        let mut scores = Scores::default();
+        for sample in 0..1000 {
+            let logit = if sample < wrong { -1.0 } else { 1.0 };
+            scores.add(logit, 1.0, 1.0);
+            scores.add(-logit, 0.0, 1.0);
+        }
+        let done = quality.tasks_before + 1;
+        quality.add(&scores, Times::default());
+        quality.close_if_due(Times { clock_ms: 9, written_ms: 0 }, done, false);
+        quality.add_candidate(Candidate { checkpoint: done.to_string(), tasks: done }, done);
+    }
+
+    #[test]
+    fn good_windows_in_a_row_end_a_doubt_but_no_breach() {
+        let log_loss = Limits { window_ms: 9, auc_min: None, log_loss_max: Finite::new(0.613) };
+        for limits in [gated().limits, log_loss] {
+            let mut quality = Quality { limits, ..Quality::default() };
+            // Both limits allow 300 misplaced samples.
+            for wrong in [200, 200, 310, 200, 310, 200] {
+                train_window(&mut quality, wrong);
+            }
+            assert!(quality.doubt.is_some() && quality.breach.is_none() && quality.withholds(2));
+            train_window(&mut quality, 200);
+            assert!(quality.objection().is_none() && !quality.withholds(6));
+            assert_eq!(quality.approved.as_ref().unwrap().tasks, 1);
+            for wrong in [200, 310, 400, 310, 200, 200, 200] {
+                train_window(&mut quality, wrong);
+            }
+            assert!(quality.breach.is_some() && quality.doubt.is_none());
+            assert_eq!(quality.approved.unwrap().tasks, 7);
+        }
+    }
+
+    #[test]
+    fn a_doubt_ends_with_its_limit_or_by_an_operator() {
+        let mut quality = gated();
+        train_window(&mut quality, 310);
+        quality.set_limits(gated().limits);
+        assert!(quality.doubt.is_some());
+        let mut accepted = quality.clone();
+        accepted.accept(1, None);
+        quality.set_limits(Limits::default());
+        for quality in [quality, accepted] {
+            assert!(quality.objection().is_none() && !quality.withholds(1));
+        }
     }
 
     #[test]

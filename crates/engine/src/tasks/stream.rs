@@ -69,6 +69,7 @@ pub(super) struct StreamLeases {
     unpushed: Option<u64>,
     view: v1::StreamView,
     has_pending: bool,
+    is_finished: bool,
     /// The latest cursor that the coordinators have sent, and its revision.
     cursor: Option<(u64, String)>,
     /// When to look at the source again.
@@ -102,6 +103,7 @@ impl StreamLeases {
             unpushed: None,
             view: v1::StreamView::default(),
             has_pending: true,
+            is_finished: false,
             cursor: None,
             next_look: Instant::now(),
             proposal: None,
@@ -173,6 +175,15 @@ impl StreamLeases {
         self.reports.retain(|position, _| response.started.contains(position));
         self.breach.take_if(|_| view.breach.is_some());
         self.log_quality(view);
+        let is_finished = queue.plan.as_ref().is_some_and(|plan| queue.epoch >= plan.epochs);
+        if let Some(shortage) = view.shortage.as_ref().filter(|_| is_finished && !self.is_finished)
+        {
+            tracing::warn!(
+                "the quality limit withholds the latest training until a later run adds records, \
+                 because {shortage}"
+            );
+        }
+        self.is_finished = is_finished;
         self.view.clone_from(view);
     }
 
@@ -182,6 +193,16 @@ impl StreamLeases {
                 "model servers get no new checkpoints, because {breach}; see `psctl checkpoint \
                  accept --help`"
             );
+        }
+        match (&self.view.doubt, &view.doubt) {
+            (None, Some(doubt)) => tracing::warn!(
+                "model servers get no new checkpoints until good windows follow, because {doubt}, \
+                 which may be chance"
+            ),
+            (Some(_), None) if view.breach.is_none() => {
+                tracing::info!("the doubt about the model's quality has ended");
+            }
+            _ => {}
         }
         // Each window is reported by the worker whose request has closed it.
         let mut closed = view.windows.iter().filter(|window| !self.view.windows.contains(window));

@@ -128,6 +128,7 @@ async fn show(subject: &Subject, format: Format) -> anyhow::Result<()> {
         lines.extend(stream.skipped_ranges.iter().map(|range| ("Skipped range", span(range))));
         lines.extend(stream.lag_seconds.map(|seconds| ("Lag", format!("{seconds:.1} s"))));
         lines.extend(stream.approved.clone().map(|name| ("Approved checkpoint", name)));
+        lines.extend(stream.shortage.clone().map(|shortage| ("Undecided", shortage)));
         lines.extend(stream.warning().map(|warning| ("Warning", warning)));
         lines
     })

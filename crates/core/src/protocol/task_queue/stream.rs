@@ -282,7 +282,9 @@ impl TaskQueue {
         let is_last = self.is_exhausted();
         let Some(stream) = &mut self.stream else { return };
         let floor = self.floor as u32;
-        stream.quality.breach = stream.quality.breach.take().or_else(|| request.breach.clone());
+        if let Some(breach) = &request.breach {
+            stream.quality.fail(breach.clone());
+        }
         // The last task of a run may be too short for a window of its own.
         if stream.is_ending && stream.definitions.len() == 1 && !is_last {
             return;

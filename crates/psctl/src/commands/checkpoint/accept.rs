@@ -32,8 +32,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let Args { subject, confirm: Confirm { dry_run, .. } } = args;
     let job = subject.find().await?;
     let name = subject.job;
-    let breach = job.stream.breach.as_ref();
-    let although = breach.map_or_else(String::new, |breach| format!(", although {breach}"));
+    let miss = job.stream.breach.as_ref().or(job.stream.doubt.as_ref());
+    let although = miss.map_or_else(String::new, |miss| format!(", although {miss}"));
     if dry_run {
         print_status!("the checkpoints of job {name} would be accepted{although}");
     } else {
