@@ -93,6 +93,10 @@ impl Running {
             return Ok(Self::Evaluating(Box::new((None, evaluation.start_during_step()?))));
         }
         state.expect_loader();
+        let seed = train_options.shuffle.then_some(train_options.seed);
+        if shared.passes.lock().skip_unchanged(&paths, seed)? {
+            return Ok(Self::Skipped);
+        }
         let mut builder = job
             .train(paths, features)
             .on_nonfinite(state.on_nonfinite())

@@ -68,6 +68,8 @@ def test_restarts_and_a_warm_start_train_each_hour_once(cluster, tmp_path, caplo
     for part in (range(first), range(second - first, second)):
         trained, skipped = (np.median([one[hour] for hour in part]) for one in (training, skipping))
         print(f"hours {part[0]} to {part[-1]}: {trained:.4f} s to train, {skipped:.4f} s to skip")
+    # A few datasets take too little time to compare.
+    assert ratio < 0.1 or hours < 1000
 
 
 def test_the_history_outlasts_several_warm_starts(cluster, tmp_path, caplog):

@@ -196,7 +196,8 @@ impl Cluster {
     /// Answers a worker's question about the job's runs.
     pub(crate) fn run_status(&self, job: &Job, query: v1::RunQuery) -> Option<v1::RunStatus> {
         let runs = self.task_queues.get(&job.view.job)?.runs();
-        let key = query.run.map(RunKey);
+        let plan = query.name.and_then(|name| runs.plans.get(&name)).copied();
+        let key = plan.or_else(|| query.run.map(RunKey));
         let awaits_checkpoint = job.unsaved_checkpoint().is_some_and(|open| {
             let captured = open.task_queue.as_ref().and_then(|record| record.runs.as_ref());
             runs.left.len() >= captured.map_or(0, |saved| saved.left.len()) + UNSAVED_RUNS_MAX
@@ -204,7 +205,7 @@ impl Cluster {
         Some(v1::RunStatus {
             is_left: key.is_some_and(|key| runs.left.contains(&key)),
             is_current: key.is_some() && key == runs.current,
-            plan: query.name.and_then(|name| runs.plans.get(&name)).map(|plan| plan.0),
+            plan: plan.map(|plan| plan.0),
             awaits_checkpoint,
         })
     }

@@ -7,7 +7,7 @@ use downpour_client::{Error as ClientError, RejectionKind};
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::hash::salt;
 use downpour_core::id::SessionId;
-use downpour_core::protocol::task_queue::{RunKey, Visit};
+use downpour_core::protocol::task_queue::{RunKey, Visit, order_id};
 use downpour_model::properties::INHERITED_RUNS;
 use downpour_model::training_data::InheritedRuns;
 use downpour_proto::v1;
@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::chief::{Place, Precedence, Transition};
 use super::{Steps, TrainBuilder, Validation};
 use crate::job::Job;
+use crate::records::data_id;
+use crate::spec::Paths;
 use crate::{Error, Result};
 
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -44,6 +46,9 @@ pub struct Passes {
     /// The samples in the job's task queue at the end of the last loop, if that was on a stream.
     #[serde(skip)]
     stream_samples: Option<u64>,
+    /// The next loop, if the model has trained the data that its paths last stood for.
+    #[serde(skip)]
+    trained: Option<Pass>,
 }
 
 /// One training loop.
@@ -158,22 +163,39 @@ impl Passes {
     /// Fails if the coordinators are unreachable.
     pub fn skip(&mut self, job: &Job, paths: &[String], shuffle_seed: Option<u64>) -> Result<bool> {
         let name = plan_name(paths, shuffle_seed);
-        let status = status_with(job, v1::RunQuery { run: None, name: Some(name) })?;
+        self.trained = None;
+        // A restart asks this for each dataset of a long history, so one request should do.
+        let guess = self.inherited.1.plan(name);
+        let query = v1::RunQuery { run: guess.map(|plan| plan.0), name: Some(name) };
+        let status = status_with(job, query)?;
         let inherited = self.inherited(job, &status)?;
         // Between two runs, the paths may have new files, which the next one must train.
         let is_busy = status.task_queue.as_ref().map_or(inherited.is_on_stream, |queue| {
             queue.stream.is_some() || (!queue.is_finished() && queue.tasks_done > 0)
         });
-        let plan = status.run.and_then(|run| run.plan).map(RunKey).or_else(|| inherited.plan(name));
-        let Some(plan) = plan.filter(|_| is_busy) else { return Ok(false) };
+        let own = status.run.and_then(|run| run.plan).map(RunKey);
+        let Some(plan) = own.or_else(|| inherited.plan(name)) else { return Ok(false) };
         let mut next = self.next(plan, None);
-        let status = next.status(job)?;
+        let status = if own.or(guess) == Some(next.id()) { status } else { next.status(job)? };
         next.is_inherited = self.is_inherited(&next, job, &status)?;
-        let skips = next.is_inherited || is_left(&status);
-        if skips {
+        self.trained = (next.is_inherited || is_left(&status)).then_some(next);
+        let Some(next) = self.trained.filter(|_| is_busy) else { return Ok(false) };
+        self.record(next);
+        Ok(true)
+    }
+
+    /// Skips the loop that [`Passes::skip`] has just been asked about, if the opened `paths` still
+    /// have the data that the model has trained. Returns true if it did. It sends no request.
+    ///
+    /// # Errors
+    /// Fails if the files cannot be read.
+    pub fn skip_unchanged(&mut self, paths: &Paths, shuffle_seed: Option<u64>) -> Result<bool> {
+        let Some((next, files)) = self.trained.take().zip(paths.opened()) else { return Ok(false) };
+        let is_unchanged = RunKey::first(&order_id(&data_id(&files)?, shuffle_seed)).0 == next.plan;
+        if is_unchanged {
             self.record(next);
         }
-        Ok(skips)
+        Ok(is_unchanged)
     }
 
     /// Starts a loop that adds its epochs to those before it. Returns `None` if the job has moved
@@ -206,7 +228,6 @@ impl Passes {
         // The coordinators would refuse a run of this job too, but only after the data's check.
         if stream.is_none() && (next.is_inherited || is_left(&status)) {
             self.record(next);
-            self.session = Some(job.session().id());
             return Ok(None);
         }
         let follows_chief = self.let_chief_begin(&next, stream.is_some(), &job, &status)?;
@@ -372,6 +393,7 @@ impl Passes {
     fn record(&mut self, pass: Pass) {
         self.visits.insert(pass.plan, pass.visit);
         self.last = pass;
+        self.trained = None;
         self.stream_samples = None;
     }
 }
