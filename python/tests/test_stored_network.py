@@ -112,7 +112,12 @@ def test_a_worker_without_the_predict_function_withholds(job, tmp_path, caplog):
     location = tmp_path / "checkpoints"
     exported = Annealed()
     job.optimizer(exported)
-    job.export(tmp_path / "start", example(), predict=lambda batch: -exported(batch).sigmoid())
+    job.export(
+        tmp_path / "start",
+        example(),
+        predict=lambda batch: -exported(batch).sigmoid(),
+        outputs="values",
+    )
     events = Folder(tmp_path / "events")
     events.add(**LOG)
     with pytest.raises(UsageError, match="export this model before"):
