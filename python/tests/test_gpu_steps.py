@@ -319,3 +319,22 @@ def test_a_kill_with_two_open_steps_applies_each_record_once(tmp_path, moment):
 
 if __name__ == "__main__":
     die_with_two_open_steps(*sys.argv[1:])
+
+
+def test_a_check_of_the_network_loses_no_open_step(job, tmp_path, caplog):
+    class Scaled(Counter):
+        factor = 1.0
+
+        def forward(self, batch):
+            return self.factor * self.table(batch["key"])[:, 0] + self.steps
+
+    first = Scaled(job)
+    job.export(tmp_path / "model", next(iter(downpour.Dataset({"key": KEYS}, KEY_SCHEMA))))
+    # The next model checks the network after its first step, whose push is still on its way.
+    model = Scaled(job)
+    model.factor = 2 * first.factor
+    for batch in model.loader():
+        model.train_on(batch)
+    assert caplog.text.count("converted again") == 1
+    assert model.counts() == trained(STEPS)
+    assert model.steps.item() == STEPS
