@@ -68,7 +68,11 @@ def test_the_next_run_obeys_a_skip_and_a_seek(tmp_path, folder, location):
 
 
 @pytest.mark.parametrize(
-    "remedy", ["accept", "restore", pytest.param("accept the first", marks=pytest.mark.full)]
+    "remedy",
+    [
+        "accept",
+        *(pytest.param(name, marks=pytest.mark.full) for name in ("restore", "accept the first")),
+    ],
 )
 def test_a_breach_is_settled_without_a_cluster(tmp_path, folder, location, remedy):
     stream = downpour.Stream(folder.path, min_auc=0.7, window="1ms", max_delay="20ms")
