@@ -314,7 +314,8 @@ with downpour.connect() as cluster:
     table = downpour.nn.Embedding("t", 1, init=downpour.init.Constant(0.0))
     optimizer = job.optimizer(table, sparse=downpour.optim.SGD(lr=1.0))
     stream = downpour.Stream("events", follow=False)
-    for batch in job.loader(stream, {"dim": 1, "key": [{"column": "key", "raw": True}]}, 4):
+    schema = {"dim": 1, "key": [{"column": "key", "table": "t", "raw": True}]}
+    for batch in job.loader(stream, schema, 4):
         optimizer.zero_grad()
         (-table(batch["key"]).sum()).backward()
         optimizer.step()
