@@ -213,6 +213,7 @@ for start in range(5):
 """
 
 
+@pytest.mark.full
 def test_attempts_outlive_a_cluster_that_dies_too(file, tmp_path):
     location = tmp_path / "checkpoints"
     command = [sys.executable, "-c", DIES_WITH_ITS_CLUSTER, file, location]
