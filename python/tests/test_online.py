@@ -425,7 +425,7 @@ def test_the_limit_allows_for_chance(tmp_path, folder, caplog):
         """Returns labels for which the model has an AUC of `1 - wrong / 64`."""
         return keys % 2 ^ (rounds < wrong)
 
-    def learn(labels, min_auc=0.7):
+    def learn(labels, keys=keys, min_auc=0.7):
         folder.add(key=keys, click=labels)
         for batch in job.loader(folder.new(min_auc=min_auc), CLICKS, len(keys)):
             model.step(batch)
@@ -439,6 +439,7 @@ def test_the_limit_allows_for_chance(tmp_path, folder, caplog):
         job = cluster.job(location)
         model = Clicks(job)
         learn(clicks(6), min_auc=None)
+        job.export(tmp_path / "first", outputs="logits")
         good = learn(clicks(6))
         learn(clicks(20))
         stream = stream_command(cluster, job, "show")
@@ -457,7 +458,8 @@ def test_the_limit_allows_for_chance(tmp_path, folder, caplog):
         good = learn(clicks(6))
         assert served() == good
 
-        learn(keys % 2 * (rounds < 2))
+        quiet = np.where(rounds < 2, keys, 2)
+        learn(quiet % 2, quiet)
         stream = stream_command(cluster, job, "show")
         assert "16 of the 100 positives" in stream["shortage"] and stream["shortage"] in caplog.text
         assert not stream["doubt"] and not stream["breach"]
