@@ -656,7 +656,7 @@ async fn finish(
         handle.propose(Body::PlaceReshard(place)).await?;
         return Ok(());
     }
-    if manifest.can_score() {
+    if manifest.is_whole() {
         match Box::pin(repository.initialize_live(&manifest.job.name)).await {
             // A damaged record of an earlier writer must not keep the job from saving.
             Err(error) if error.is_damage() => warn!(job = %id, %error, "cannot set the channel"),

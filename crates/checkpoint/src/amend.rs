@@ -68,7 +68,7 @@ impl Repository {
             return Err(self.overtaken(job).into());
         }
         // The change may have approved the first checkpoint of the location.
-        if manifest.can_score() {
+        if manifest.is_whole() {
             Box::pin(self.initialize_live(job)).await?;
         }
         Ok(manifest.checkpoint)

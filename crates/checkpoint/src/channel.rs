@@ -143,7 +143,7 @@ impl Repository {
         for (_, manifest) in self.list(job).await? {
             let Ok(Manifest { life, .. }) = manifest else { continue };
             if tried.insert(life.clone())
-                && self.servable(job, &life, Manifest::can_score).await?.is_some()
+                && self.servable(job, &life, Manifest::is_whole).await?.is_some()
             {
                 let channel = Channel { revision: 1, choice: Choice { life, ..Choice::default() } };
                 return match self.set_channel(job, LIVE, &channel).await {

@@ -197,8 +197,15 @@ impl Manifest {
         CheckpointName::new(self.stream()?.quality.approved.as_ref()?.checkpoint.as_str()).ok()
     }
 
-    /// Returns true if a model server needs nothing but this checkpoint: it has a stored or a
-    /// built-in network, and no warm start or import is unfinished.
+    /// Returns true unless a warm start or an import is unfinished.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        self.claims.get(&Work::WarmStart).is_none_or(Claim::is_finished)
+            && self.claims.unfinished_imports().next().is_none()
+    }
+
+    /// Returns true if a model server needs nothing but this checkpoint: it is whole, and has a
+    /// stored or a built-in network.
     #[must_use]
     pub fn can_score(&self) -> bool {
         let stored = self.properties.get(GRAPH_PROPERTY);
@@ -209,8 +216,7 @@ impl Manifest {
             parsed.is_ok_and(|parsed| parsed["options"].is_object())
         };
         (is_stored || self.properties.get(DESCRIPTION_PROPERTY).is_some_and(is_built_in))
-            && self.claims.get(&Work::WarmStart).is_none_or(Claim::is_finished)
-            && self.claims.unfinished_imports().next().is_none()
+            && self.is_whole()
     }
 
     /// Returns the attachments that the properties name.

@@ -18,7 +18,7 @@ use crate::cli::{Confirm, unix_ms};
 use crate::output::{self, Format, Row};
 
 const NOT_SET: &str = "the job has no channel yet, so no checkpoint is served; the first approved \
-    checkpoint with a network sets `live`, and so does `psctl model promote`";
+    checkpoint sets `live`, and so does `psctl model promote`";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
