@@ -157,7 +157,10 @@ class Job:
             [0.5, 1.5]
             [1.5, 1.5]
         """
-        return self._session.loss_weights(_check.instance("weights", weights, torch.Tensor))
+        _check.instance("weights", weights, torch.Tensor)
+        if (attached := self._worker.model) is not None:
+            attached.step.prepare_own_loop()
+        return self._session.loss_weights(weights)
 
     @property
     def staleness(self) -> float:

@@ -273,7 +273,9 @@ class Reference:
             if update.used_rows is not None:
                 update.used_rows.clear()
         self._count(turns, script.optimizer.has_stepped)
-        self._merge_buffers(before, turns, step.overflow and step.overflow[0])
+        # Clipping by value makes an infinite gradient finite, unless it has become a NaN.
+        has_overflowed = step.overflow is not None and not script.optimizer.has_stepped
+        self._merge_buffers(before, turns, step.overflow[0] if has_overflowed else None)
         return [
             replace(turn, results=results | shared | script.finish(step, turn.worker))
             for turn, results in zip(turns, seen, strict=True)

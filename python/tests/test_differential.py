@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from differential_programs import Pause, Program, Rule, Run, Step, programs
+from differential_programs import Pause, Program, Rule, Run, Scheduler, Step, programs
 from differential_reference import Reference, buffers_of
 from differential_script import Results, own_turns
 from differential_workers import Training, initial_rows
@@ -191,6 +191,13 @@ def test_rounds_do_not_make_a_lone_owner_stale(cluster, tmp_path):
     rule = Rule("SGD", {"lr": 0.1, "momentum": 0.9})
     runs = (Run((Step(),) * 3),)
     program = Program(runs, rule, rule, shards=2, owner="workers", clamps=True, has_weights=True)
+    assert Comparison(cluster, tmp_path).verdict(program) == "equal"
+
+
+def test_a_restart_keeps_the_momentum_that_a_scheduler_sets(cluster, tmp_path):
+    rule = Rule("SGD", {"lr": 0.1, "momentum": 0.0})
+    scheduler = Scheduler("one cycle", samples_per_step=10, cycles_momentum=True)
+    program = Program((Run((Step(),)),) * 2, rule, rule, scheduler=scheduler, has_weights=True)
     assert Comparison(cluster, tmp_path).verdict(program) == "equal"
 
 

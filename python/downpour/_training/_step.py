@@ -322,6 +322,11 @@ class Step:
             loop.close()
             self.end_loop(None)
 
+    def prepare_own_loop(self) -> None:
+        """Precedes each call with which the engine may start a loop on the program's batches."""
+        if not (self.has_pushed or self.is_open):
+            self.before_training()
+
     # The events of a forward and a backward pass.
 
     def begin_forward(self, is_root: bool) -> None:
@@ -345,8 +350,7 @@ class Step:
         native = self.require_job()
         native.check_process()
         if trains:
-            if not (self.has_pushed or self.is_open):
-                self.before_training()
+            self.prepare_own_loop()
             self.resume_training()
             self.begin_forward(is_root=False)
         with profiled("downpour::lookup"):
@@ -422,6 +426,7 @@ class Step:
     def averaged_norm(self) -> float | None:
         """Returns the norm of the mean of `gradients` over a fixed round, if the step is in one."""
         native = self.require_job()
+        self.prepare_own_loop()
         if not native.is_in_fixed_round():
             return None
         transfer = Download()
@@ -589,6 +594,7 @@ class Step:
 
     def skip_overflow(self) -> None:
         """Ends a step that a gradient scaler has skipped. Its batches need no other step."""
+        self.prepare_own_loop()
         self._passes.note_step()
         self.abandon()
         native = self.require_job()
