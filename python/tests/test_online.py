@@ -439,7 +439,6 @@ def test_the_limit_allows_for_chance(tmp_path, folder, caplog):
         job = cluster.job(location)
         model = Clicks(job)
         learn(clicks(6), min_auc=None)
-        job.export(tmp_path / "first", outputs="logits")
         good = learn(clicks(6))
         learn(clicks(20))
         stream = stream_command(cluster, job, "show")

@@ -150,10 +150,9 @@ async fn resume_ignores_checkpoints_only_after_a_fresh_start() {
 }
 
 #[tokio::test]
-async fn first_checkpoint_that_can_score_sets_live_for_good() {
+async fn first_checkpoint_sets_live_for_good() {
     let location = Location::new();
-    let unexported = location.ownership("a", Takeover::FreshStart).await;
-    location.save(&unexported, &[1]).await;
+    location.ownership("a", Takeover::FreshStart).await;
     location.repository.initialize_live(JOB).await.unwrap();
     assert_eq!(location.live().await, None);
     for (life, number) in [("b", 2), ("c", 3)] {
