@@ -131,6 +131,26 @@ def test_a_worker_without_the_predict_function_withholds(job, tmp_path, caplog):
     assert "model servers keep their version" in caplog.text
 
 
+@pytest.mark.full
+def test_the_worker_that_can_convert_answers_for_all(cluster, job, tmp_path):
+    location = tmp_path / "checkpoints"
+    batch = example()
+    model = Annealed()
+    optimizer = still_optimizer(job, model)
+    job.export(tmp_path / "start", batch, outputs="logits")
+    with cluster.job(job.name, worker=1) as other, ThreadPoolExecutor(1) as pool:
+        twin = Annealed()
+        twin_optimizer = still_optimizer(other, twin)
+        step(twin, twin_optimizer, batch)
+        step(twin, twin_optimizer, batch)
+        model.temperature = twin.temperature = 1.0
+        saving = pool.submit(operator_saves, cluster.address, job.name, location)
+        while not saving.done():
+            step(twin, twin_optimizer, batch)
+            step(model, optimizer, batch)
+    assert saved_scores(job.name, location, saving.result()) == live_scores(model)
+
+
 class Fading(Annealed):
     """Counts its steps in a Python number, and never stops changing."""
 
