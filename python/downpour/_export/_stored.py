@@ -67,7 +67,7 @@ def store(model: AttachedModel, network: str) -> None:
         model.native.withdraw_graph()
         _log.warning(
             "the network is not stored with the job, because %s; only job.export can export the "
-            "model, and `downpour-serve --follow` needs --model and `psctl model promote`",
+            "model, and `downpour-serve --follow` needs --model",
             error,
         )
     else:
