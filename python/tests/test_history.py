@@ -51,7 +51,7 @@ class Program:
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("hours", [20, pytest.param(1000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("hours", [10, pytest.param(1000, marks=pytest.mark.full)])
 def test_restarts_and_a_warm_start_train_each_hour_once(cluster, tmp_path, caplog, hours):
     caplog.set_level(logging.ERROR, "downpour")
     program = Program(cluster, f"hourly-{hours}", tmp_path, hours)

@@ -798,6 +798,19 @@ def test_short_sequences_keep_the_model():
 
 
 @pytest.mark.full
+def test_evaluations_beside_training_keep_the_model():
+    """The random sequences need not have this action."""
+    machine = Lifecycle()
+    try:
+        machine.start(replicas=1, compression="on", kind=Counter)
+        for is_evicted in (False, True):
+            machine.evaluate_beside_training(list(KEYS[:3]), is_evicted)
+            machine.everything_agrees()
+    finally:
+        machine.teardown()
+
+
+@pytest.mark.full
 @pytest.mark.timeout(0)
 def test_long_sequences_keep_the_model():
     sequences = int(os.environ.get("STATEFUL_SEQUENCES", 20))
