@@ -19,7 +19,7 @@ mod variable;
 use std::collections::BTreeSet;
 
 use downpour_core::cluster::checkpoint::{
-    BarrierState, CheckpointSpec, Hold, JobRequests, NetworkCheck, RestoreSpec, Rollback,
+    BarrierState, CheckpointSpec, JobRequests, NetworkCheck, RestoreSpec, Rollback,
 };
 use downpour_core::cluster::view::{Admission, JobView, NodeView};
 use downpour_core::id::{
@@ -34,6 +34,7 @@ use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::spec::{
     DenseSpec, InvalidSpec, JobSpec, Shape, TableSpec, Variable, VariableSpec, check_name,
 };
+use downpour_core::protocol::claims::Hold;
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection, RejectionReason};
 use downpour_core::routing::{Move, ShardRoute};
 

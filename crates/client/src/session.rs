@@ -17,11 +17,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use downpour_core::cluster::checkpoint::{Hold, JobRequests};
+use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_core::cluster::view::{JobView, NodeView};
 use downpour_core::id::{JobId, SessionId, VariableId};
 use downpour_core::model::difference::Difference;
 use downpour_core::model::spec::{JobSpec, Variable, VariableSpec};
+use downpour_core::protocol::claims::Hold;
 use downpour_proto::frame::LANES;
 use downpour_proto::v1::{self, SessionKind};
 use parking_lot::Mutex;

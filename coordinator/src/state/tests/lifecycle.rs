@@ -1,7 +1,6 @@
 //! Tests of claims, runs and replacements (protocol 7.15, 7.16, 8.15).
 
-use downpour_core::cluster::checkpoint::Hold;
-use downpour_core::protocol::claims::{Action, Standing, Work};
+use downpour_core::protocol::claims::{Action, Hold, Standing, Work};
 use downpour_core::protocol::replacement::FreshStart;
 use downpour_core::protocol::task_queue::Plan;
 

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use downpour_core::cluster::checkpoint::Hold;
 use downpour_core::id::{JobId, SessionId};
-use downpour_core::protocol::claims::Work;
+use downpour_core::protocol::claims::{Hold, Work};
 use downpour_proto::v1::{self, ClaimAction};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::cluster::attachment::AttachmentsInUse;
 use crate::cluster::reshard::Reshard;
 use crate::id::{Lsn, PrimaryEpoch, SessionId, ShardId};
+use crate::protocol::claims::Hold;
 
 /// The coordinator's current requests to a job's primaries and workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -86,15 +87,6 @@ impl JobRequests {
         self.rollbacks.retain(|known| !known.shards.is_empty());
         self.rollbacks.push(rollback);
     }
-}
-
-/// A session's request that the model stay as it is (docs/internals/protocol.md 7.21).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Hold {
-    /// The session that reads the model.
-    pub session: SessionId,
-    /// Differs among the holds of that session.
-    pub number: u64,
 }
 
 /// Shards that resume from a checkpoint. All later pushes to them are lost

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-use crate::cluster::checkpoint::Hold;
 use crate::id::SessionId;
 use crate::model::spec::{InvalidSpec, check_name};
 use crate::sim_bugs::{Bug, planted};
@@ -111,6 +110,15 @@ impl FromStr for Work {
             _ => Err(InvalidSpec::new("work", "is unknown to this version")),
         }
     }
+}
+
+/// A session's request that the model stay as it is (docs/internals/protocol.md 7.21).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Hold {
+    /// The session that reads the model.
+    pub session: SessionId,
+    /// Differs among the holds of that session.
+    pub number: u64,
 }
 
 fn parse_hold(id: &str) -> Option<Hold> {
