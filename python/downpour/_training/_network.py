@@ -5,17 +5,28 @@ how a checkpoint asks for a check.
 """
 
 import logging
+import statistics
+import threading
 import time
+import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from downpour._training._session import Session
 from downpour._training._step import Step
+from downpour.errors import DownpourError
 
 _log = logging.getLogger("downpour")
 
 #: A worker that cannot convert the network leaves a request to the others for this long.
 _DEFERENCE_S = 0.5
+#: How often a thread looks for a request that the model's own thread is too busy to see.
+_WATCH_INTERVAL_S = 0.25
+#: That thread claims a request at this look, which is within the 2 s that a checkpoint waits.
+_LOOKS_BEFORE_CLAIM = 4
+#: A step that has just ended has this long to answer a claimed request.
+_STEP_END_S = 1.0
 
 
 class NetworkChecks:
@@ -46,6 +57,17 @@ class NetworkChecks:
         self._requested_at: float | None = None
         self._is_suspended = False
         self._warnings: set[str] = set()
+        #: Keeps the watcher from changing the job's state during a check.
+        self._lock = threading.RLock()
+        self._watcher: threading.Thread | None = None
+        #: Whether the watcher has made a checkpoint wait for this worker's next step.
+        self._is_claimed = False
+        self._looks_at_request = 0
+        self._stepped_at: float | None = None
+        #: The seconds between the latest steps.
+        self._intervals: deque[float] = deque(maxlen=5)
+        #: The time after which this worker counts as idle, unless a step is in progress.
+        self._busy_until = 0.0
 
     @property
     def _is_active(self) -> bool:
@@ -66,12 +88,55 @@ class NetworkChecks:
         elif not self._is_announced or native.network_check() == "current":
             native.outdate_network_check()
             self._is_announced = True
+        self._expect_next_step()
+
+    def _expect_next_step(self) -> None:
+        now = time.monotonic()
+        if self._stepped_at is not None:
+            self._intervals.append(now - self._stepped_at)
+            self._busy_until = now + 2 * statistics.median_low(self._intervals)
+        self._stepped_at = now
+        if self._watcher is None or not self._watcher.is_alive():
+            self._watcher = threading.Thread(
+                target=_watch, args=[weakref.ref(self)], name="downpour-network", daemon=True
+            )
+            self._watcher.start()
+
+    def claim_if_busy(self) -> bool:
+        """Makes a checkpoint wait for a step that takes long. Returns false once none can follow.
+
+        Another thread calls this, so it must not use the model.
+        """
+        with self._lock, suppress(DownpourError):
+            if not self._step.is_live:
+                return False
+            native = self._session.native
+            now = time.monotonic()
+            is_requested = native.network_check() == "requested"
+            self._looks_at_request = self._looks_at_request + 1 if is_requested else 0
+            is_busy = self._step.is_in_progress or now < self._busy_until
+            if self._is_claimed and self._step.is_in_progress:
+                self._busy_until = max(self._busy_until, now + _STEP_END_S)
+            if not is_busy or self._checked_steps == self._step.pushes:
+                if self._is_claimed:
+                    native.outdate_network_check()
+                    self._is_claimed = False
+            elif self._looks_at_request >= _LOOKS_BEFORE_CLAIM:
+                if self._is_claimed:
+                    self.warn_once(
+                        f"a checkpoint of job {self._session.name!r} could not wait for the end of "
+                        "this worker's step, so its network was not compared with the model"
+                    )
+                self._is_claimed = True
+                self._looks_at_request = 0
+                native.begin_network_check()
+        return True
 
     def is_due(self) -> bool:
         """Returns whether the model has never been checked, or a checkpoint waits for that."""
         if not self._is_active:
             return False
-        if self._checked_steps is None:
+        if self._checked_steps is None or self._is_claimed:
             return True
         if self._session.native.network_check() != "requested":
             self._requested_at = None
@@ -98,13 +163,15 @@ class NetworkChecks:
     def checking(self) -> Iterator[None]:
         """Makes checkpoints wait for a block that compares or stores the network."""
         native = self._session.native
-        native.begin_network_check()
-        self._is_announced = False
-        with self.suspended():
-            yield
-        self._checked_steps = self._step.pushes
-        self._requested_at = None
-        native.end_network_check()
+        with self._lock:
+            native.begin_network_check()
+            self._is_announced = False
+            self._is_claimed = False
+            with self.suspended():
+                yield
+            self._checked_steps = self._step.pushes
+            self._requested_at = None
+            native.end_network_check()
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
@@ -120,3 +187,10 @@ class NetworkChecks:
         if message not in self._warnings:
             self._warnings.add(message)
             _log.warning("%s", message)
+
+
+def _watch(reference: "weakref.ref[NetworkChecks]") -> None:
+    while (checks := reference()) is not None and checks.claim_if_busy():
+        # This thread must not keep the model alive.
+        del checks
+        time.sleep(_WATCH_INTERVAL_S)

@@ -142,6 +142,11 @@ class Step:
         return self._state in (State.OPEN, State.PUSHED_AND_OPEN)
 
     @property
+    def is_in_progress(self) -> bool:
+        """Whether the program has got the rows of a step, and has not ended it."""
+        return self.is_open or self._batch_rows is not None
+
+    @property
     def _is_behind(self) -> bool:
         return self._state in (State.PUSHED, State.PUSHED_AND_OPEN)
 
