@@ -160,6 +160,40 @@ def test_a_model_that_always_fails_loses_no_record(cluster, name, rows):
         assert counts(job, data["key"]) == pytest.approx([1] * rows)
 
 
+@pytest.mark.full
+def test_a_first_task_of_one_bad_record_is_skipped(cluster, name, tmp_path):
+    (tmp_path / "events").mkdir()
+
+    def work(job):
+        counter = Counter(job)
+        for batch in job.loader(downpour.Stream(tmp_path / "events", follow=False), SCHEMA, 8):
+            counter.push(checked(batch["key"]))
+
+    pd.DataFrame({"key": [BAD]}).to_parquet(tmp_path / "events/0.parquet")
+    with pytest.raises(RecordError), cluster.job(name) as job:
+        work(job)
+    others = [key for key in KEYS if key != BAD]
+    pd.DataFrame({"key": others}).to_parquet(tmp_path / "events/1.parquet")
+    assert starts_needed(cluster, name, work) == 4
+    assert untrained(cluster, name) == [BAD]
+
+
+@pytest.mark.full
+def test_a_fresh_job_inherits_no_failures(cluster, name, file, tmp_path):
+    location = tmp_path / "checkpoints"
+    location.mkdir()
+    for _ in range(4):
+        with pytest.raises(RecordError), cluster.job(name, checkpoints=location) as job:
+            counter = Counter(job)
+            for batch in job.loader(file, SCHEMA, **ORDER):
+                counter.push(checked(batch["key"]))
+    with cluster.job(name, shards=1, checkpoints=location, fresh=True) as job:
+        counter = Counter(job)
+        for batch in job.loader(file, SCHEMA, **ORDER):
+            counter.push(batch["key"])
+    assert untrained(cluster, name) == []
+
+
 def test_the_other_member_of_a_round_keeps_its_batches(cluster, job, file):
     def work(own):
         counter = Counter(own)

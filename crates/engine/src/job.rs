@@ -117,6 +117,9 @@ impl Job {
         let events = Events::new(connection.cluster().stop().clone());
         let checkpoint = joined.temporary.as_ref().map(|temporary| temporary.checkpoint.as_str());
         let loops = Loops::new(connection.clone(), events.clone(), joined.checkpointer.location());
+        if joined.has_started_over {
+            loops.forget_failures();
+        }
         let inner = Inner {
             network: Network::new(connection.clone(), joined.compression),
             variables: Variables::new(connection.clone(), asynchrony.clone()),

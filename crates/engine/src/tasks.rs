@@ -313,10 +313,11 @@ impl Tasks {
         };
         let share_max =
             streaming.map_or_else(|| Streaming::default().max_malformed, |own| own.max_malformed);
+        let follows = streaming.is_some_and(|own| own.follow);
         let worker = loops.connection.worker_name();
         let journal = Journal::open(loops.checkpoint_directory.clone(), &name, view.run, worker);
         let state = State {
-            trials: Arc::new(Trials::new(share_max, journal).into()),
+            trials: Arc::new(Trials::new(share_max, follows, journal).into()),
             leases,
             watchdog: Watchdog::new(session.timeout(), plan.is_stream()),
             hold: Hold::new(validation, session.id().0, &view),

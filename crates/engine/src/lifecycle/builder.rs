@@ -52,6 +52,8 @@ pub(crate) struct Joined {
     pub(crate) temporary: Option<TemporaryJob>,
     pub(crate) compression: Option<bool>,
     pub(crate) staleness_correction: bool,
+    /// Whether this process has started the job over.
+    pub(crate) has_started_over: bool,
 }
 
 impl Cluster {
@@ -237,6 +239,7 @@ impl JobBuilder {
             temporary: None,
             compression: self.compression,
             staleness_correction: self.staleness_correction,
+            has_started_over: self.start_over && self.worker == 0,
         })
     }
 

@@ -27,7 +27,7 @@ pub(super) struct Journal {
 impl Journal {
     /// Reads the files of all workers.
     pub(super) fn open(directory: Option<PathBuf>, job: &str, run: u64, worker: &str) -> Self {
-        let prefix = format!(".attempts-{:016x}-", salt(job) ^ run);
+        let prefix = format!("{}{run:016x}-", job_prefix(job));
         let name = format!("{prefix}{:016x}", salt(worker));
         let mut journal = Self { directory, prefix, name, ..Self::default() };
         for path in journal.paths() {
@@ -36,6 +36,11 @@ impl Journal {
             }
         }
         journal
+    }
+
+    /// Forgets the failures of all runs of a job.
+    pub(super) fn clear_job(directory: Option<PathBuf>, job: &str) {
+        Self { directory, prefix: job_prefix(job), ..Self::default() }.clear();
     }
 
     fn paths(&self) -> Vec<PathBuf> {
@@ -85,6 +90,10 @@ impl Journal {
             _ = fs::remove_file(path);
         }
     }
+}
+
+fn job_prefix(job: &str) -> String {
+    format!(".attempts-{:016x}-", salt(job))
 }
 
 fn read(path: &Path) -> Option<Vec<Suspect>> {

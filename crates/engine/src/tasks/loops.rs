@@ -8,7 +8,7 @@ use downpour_core::protocol::progress::JobProgress;
 use downpour_store::Location;
 use parking_lot::Mutex;
 
-use super::{Failure, KnownProgress, Ledger, Tasks};
+use super::{Failure, Journal, KnownProgress, Ledger, Tasks};
 use crate::Result;
 use crate::connection::{Connection, InFlight, InFlightGuard, with_session_error};
 use crate::events::Events;
@@ -81,6 +81,11 @@ impl Loops {
         self.connection.cluster().block_on(self.close())?;
         tasks.report_failures(&self.connection);
         Ok(failure)
+    }
+
+    /// Forgets the failures of earlier jobs that had this job's name and location.
+    pub(crate) fn forget_failures(&self) {
+        Journal::clear_job(self.checkpoint_directory.clone(), &self.connection.job_name());
     }
 
     pub(crate) fn has_too_many_failures(&self) -> bool {

@@ -104,12 +104,16 @@ pub(crate) struct Trials {
     counts: FailedRecords,
     /// The share of recent records that may be skipped.
     share_max: f64,
+    /// Whether the loop waits for more data at the end of a stream.
+    follows: bool,
+    /// The number of tasks in an epoch, or of those that a stream has so far.
+    tasks: u64,
     journal: Journal,
 }
 
 impl Trials {
-    pub(super) fn new(share_max: f64, journal: Journal) -> Self {
-        Self { share_max, journal, is_answered: true, ..Self::default() }
+    pub(super) fn new(share_max: f64, follows: bool, journal: Journal) -> Self {
+        Self { share_max, follows, journal, is_answered: true, ..Self::default() }
     }
 
     pub(crate) fn set_look_ahead(&mut self, batches: usize) {
@@ -240,6 +244,9 @@ impl Trials {
         self.failed.drain(..std::mem::take(&mut self.sent.failed).len());
         self.known = response.suspects.iter().copied().flat_map(Suspect::try_from).collect();
         self.counts = response.failed_records.unwrap_or_default().into();
+        if let Some(view) = &response.task_queue {
+            self.tasks = u64::from(view.done) + u64::from(view.leased) + u64::from(view.pending);
+        }
     }
 
     /// Returns the number of failed records and of rows, if skipping `trial` exceeds the limit.
@@ -255,7 +262,8 @@ impl Trials {
         // A model that fails on every record must not finish small data.
         let is_from_start = rows.start == 0
             || earlier().any(|known| known.rows.start == 0 && known.rows.end >= rows.end);
-        let is_all = is_from_start && trial.ends_task && !has_trained;
+        let ends_data = trial.ends_task && task + 1 >= self.tasks && !self.follows;
+        let is_all = is_from_start && ends_data && !has_trained;
         let total = if is_all { failed } else { seen.max(RECENT_ROWS_MIN) };
         (failed as f64 > self.share_max * total as f64).then_some((failed, seen))
     }
@@ -297,7 +305,8 @@ impl Tasks {
         let mut trials = shared.lock();
         if trial.suspect.is_skipped() {
             let records = describe_rows(&batch.encoded);
-            let Some((failed, rows)) = trials.excess(trial, state.samples > 0) else {
+            let has_trained = state.samples > trials.counts.total;
+            let Some((failed, rows)) = trials.excess(trial, has_trained) else {
                 tracing::warn!("skipped what has failed twice on its own: {records}");
                 return Ok(());
             };
@@ -370,6 +379,16 @@ mod tests {
 
     fn failed_rows(trials: &Trials) -> Vec<(u64, u64)> {
         trials.failed.iter().map(|suspect| (suspect.rows.start, suspect.rows.end)).collect()
+    }
+
+    #[test]
+    fn a_task_that_fails_entirely_stops_only_at_the_end_of_data() {
+        let suspect = Suspect { task: 0, rows: 0..1, failures: 4, records: 1 };
+        let trial = Trial { suspect, key: 0, ends_task: true };
+        for (tasks, follows, stops) in [(1, false, true), (2, false, false), (1, true, false)] {
+            let trials = Trials { tasks, ..Trials::new(0.01, follows, Journal::default()) };
+            assert_eq!(trials.excess(&trial, false).is_some(), stops);
+        }
     }
 
     #[test]

@@ -147,10 +147,26 @@ impl Attempts {
             return;
         }
         if self.suspects.len() >= SUSPECTS_MAX {
-            let least = (0..self.suspects.len()).min_by_key(|&at| self.suspects[at].failures);
-            self.suspects.remove(least.unwrap_or(0));
+            self.make_room();
         }
         self.suspects.push(new);
+    }
+
+    /// Forgets one suspect, but not the number of its skipped records. Skipped rows give way once
+    /// they fill half of the list, because the counts of the others could otherwise never rise.
+    fn make_room(&mut self) {
+        let skipped = self.suspects.iter().filter(|suspect| suspect.is_skipped()).count();
+        if skipped <= SUSPECTS_MAX / 2 {
+            let least = (0..self.suspects.len()).min_by_key(|&at| self.suspects[at].failures);
+            self.suspects.remove(least.unwrap_or(0));
+            return;
+        }
+        let oldest = self.suspects.iter().position(Suspect::is_skipped);
+        let forgotten = self.suspects.remove(oldest.unwrap_or(0));
+        let heir =
+            self.suspects.iter_mut().find(|own| own.task == forgotten.task && own.is_skipped());
+        let records = heir.map_or(&mut self.failed.total, |heir| &mut heir.records);
+        *records = records.saturating_add(forgotten.records);
     }
 }
 
@@ -258,6 +274,21 @@ mod tests {
         let parts = [(0..1, 2), (1..3, 4), (3..4, 2), (4..5, 2), (5..8, 0)];
         assert_eq!(divide_batch(&suspects, &rows, 1), parts);
         assert_eq!(divide_batch(&suspects[..1], &rows[..5], 2), [(0..2, 2), (2..5, 2)]);
+    }
+
+    #[test]
+    fn skipped_rows_make_room_for_new_failures_and_stay_counted() {
+        let mut attempts = Attempts::default();
+        for row in 0..SUSPECTS_MAX as u64 {
+            attempts.add(suspect(2 * row..2 * row + 1, SKIPPED_FROM));
+        }
+        let deaths = [1, 2].map(|task| Suspect { task, ..suspect(0..8, 1) });
+        for death in &deaths {
+            attempts.add(death.clone());
+        }
+        assert!(attempts.suspects.ends_with(&deaths));
+        let skipped = attempts.suspects.iter().filter(|own| own.is_skipped());
+        assert_eq!(skipped.map(|own| own.records).sum::<u64>(), SUSPECTS_MAX as u64);
     }
 
     #[test]
