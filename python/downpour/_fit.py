@@ -151,9 +151,16 @@ def fit(
 
 def _batches(worker: Worker, loader: Loader, is_first: bool) -> Generator[Batch, None, None]:
     """Iterates over a loader. `is_first` is false if a failed loop has already taken a step."""
-    with closing(iter(loader)) as read:
-        stores_network = is_first and isinstance(loader.source, Stream)
-        yield from storing_network(worker.require_model(), read) if stores_network else read
+    model = worker.require_model()
+    stores_network = is_first and isinstance(loader.source, Stream)
+    try:
+        with closing(iter(loader)) as read:
+            yield from storing_network(model, read) if stores_network else read
+    except GeneratorExit:
+        if not model.step.has_pushed:
+            # The model has failed on its first batch, which is thus no example for its network.
+            model.batch = None
+        raise
 
 
 def _move(module: torch.nn.Module, device: torch.device) -> bool:

@@ -3,7 +3,9 @@
 import itertools
 import json
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import numpy as np
 import pandas as pd
@@ -108,6 +110,28 @@ def test_every_save_has_the_current_network(cluster, job, tmp_path, conversions)
     assert len(conversions) == 3
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("slow_part", ["step", "data"])
+def test_a_save_waits_for_a_slow_worker(cluster, job, tmp_path, slow_part):
+    location = tmp_path / "checkpoints"
+    model = Annealed()
+    optimizer = still_optimizer(job, model)
+    batch = example()
+    job.export(tmp_path / "start", batch, outputs="logits")
+    step(model, optimizer, batch)
+    time.sleep(4 if slow_part == "data" else 0)
+    model.temperature = 2.0
+    step(model, optimizer, batch)
+    with ThreadPoolExecutor(1) as pool:
+        saving = pool.submit(operator_saves, cluster.address, job.name, location)
+        time.sleep(4 if slow_part == "data" else 0)
+        loss = model(batch).sum()
+        time.sleep(4 if slow_part == "step" else 0)
+        loss.backward()
+        optimizer.step()
+    assert saved_scores(job.name, location, saving.result()) == live_scores(model)
+
+
 def test_a_worker_without_the_predict_function_withholds(job, tmp_path, caplog):
     location = tmp_path / "checkpoints"
     exported = Annealed()
@@ -149,6 +173,32 @@ def test_the_worker_that_can_convert_answers_for_all(cluster, job, tmp_path):
             step(twin, twin_optimizer, batch)
             step(model, optimizer, batch)
     assert saved_scores(job.name, location, saving.result()) == live_scores(model)
+
+
+class Picky(Annealed):
+    """Cannot compute a record whose price is negative."""
+
+    def forward(self, batch):
+        return super().forward(batch) + torch.zeros(1)[(batch.numbers[:, 0] < 0).long()]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_record_that_fails_does_not_cost_the_network(cluster, tmp_path, is_first):
+    location = tmp_path / "checkpoints"
+    schema = SCHEMA | {"number": [{"column": "price", "transform": "raw"}]}
+    events = Folder(tmp_path / "events")
+    model = Picky()
+    with cluster.job("picky", shards=1, checkpoints=location) as job:
+        if not is_first:
+            events.add(**LOG[:20].assign(price=1.0))
+            job.fit(model, events.new(), schema, shuffle=False)
+        events.add(**LOG[:32].assign(price=[-1.0] + [1.0] * 31))
+        for _ in range(3):
+            with suppress(IndexError):
+                job.fit(model, events.new(), schema, shuffle=False)
+                break
+    run_psctl("export", "picky", "--from", location, "--to", tmp_path / "model")
 
 
 class Fading(Annealed):

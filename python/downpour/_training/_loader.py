@@ -510,6 +510,9 @@ class Loader:
         )
         has_bar = not bar.disable
         longest = 0
+        # The example before the latest one, and the number of steps at that change.
+        earlier_example = None
+        example_pushes = step.pushes
         # A quiet stream may have no larger batches, so that nothing would be trained.
         warns_of_skip = isinstance(self.source, Stream)
         if self._new_scorer is not None:
@@ -554,6 +557,9 @@ class Loader:
                 if self._progressive is not None:
                     self._progressive.expect(batch, columns, event)
                 if trains and size > longest:
+                    if earlier_example is None or step.pushes > example_pushes:
+                        earlier_example = model.batch
+                    example_pushes = step.pushes
                     # The training loop may replace the attributes of the batch that it gets.
                     model.batch = example_batch(self.schema, columns)
                     longest = size
@@ -566,6 +572,9 @@ class Loader:
             end = self._end = event
             bar.update(max((bar.total or 0) - bar.n, 0) * (not end.has_stopped_early))
         except GeneratorExit:
+            # The model may have failed on that batch, and so would each conversion and check.
+            if earlier_example is not None and step.pushes == example_pushes:
+                model.batch = earlier_example
             step.leave_loop(loop)
             raise
         finally:
