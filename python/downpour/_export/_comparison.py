@@ -111,7 +111,7 @@ def _has_same_ids(dense: _onnx.Dense, stored: StoredNetwork, values: Mapping[str
         ids.update(zip(outputs, results, strict=True))
     for own in stored["inputs"]:
         if own["name"] in dense.computed:
-            [feature] = own["parts"][0]["features"] or ()
+            [feature] = own["parts"][0]["features"] or []
             differs = ids[feature].ravel() != dense.computed[own["name"]].ids.numpy()
             if differs.mean() > ROUNDED_SHARE_MAX:
                 return False
