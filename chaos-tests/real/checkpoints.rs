@@ -200,8 +200,12 @@ fn through_a_bucket() -> Result<()> {
     succeeds(Some(&cluster.coordinators), &["checkpoint", "restore", URI, NAME])?;
     let restored = cluster.runtime.block_on(values(&cluster.coordinators, NAME, PUSHES))?;
     ensure!(restored == saved, "restored {restored:?}, expected {saved:?}");
-    succeeds(None, &["checkpoint", "delete", URI, NAME, "--checkpoint", created, "--yes"])?;
-    ensure!(names(URI)?.is_empty(), "the deleted checkpoint is still listed");
+    let delete = ["checkpoint", "delete", URI, NAME, "--checkpoint", created, "--yes"];
+    ensure!(!psctl(None, &delete)?.status.success(), "the channel's checkpoint was deleted");
+    let next = succeeds(Some(&cluster.coordinators), &create)?;
+    let next = next["checkpoint"].as_str().context("a name")?;
+    succeeds(None, &delete)?;
+    ensure!(names(URI)? == [next], "the deleted checkpoint is still listed");
     cluster.stop()
 }
 
