@@ -8,6 +8,7 @@ use downpour_features::drift::Lookups;
 use downpour_features::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
 use downpour_features::{Encoded, Pooling, Schema};
 
+use crate::fetch::FetchedRows;
 use crate::ids::Refusal;
 use crate::onnx::{Graph, Part, Pool, Source};
 use crate::runtime::{Port, Values};
@@ -60,6 +61,8 @@ pub(crate) struct Fetched {
     pub(crate) values: Vec<Option<Values>>,
     /// For each feature, the number of keys that were looked up, and of those without a row.
     pub(crate) counts: Vec<Lookups>,
+    /// The rows of the tables that are not in memory.
+    pub(crate) rows: FetchedRows,
 }
 
 /// Returns the names of the schema's features, followed by those that the model computes.
@@ -241,11 +244,15 @@ impl Feed {
 
     /// Starts a run.
     pub(crate) fn start(&self) -> Fetched {
-        Fetched { values: vec![None; self.inputs.len()], counts: vec![(0, 0); self.features] }
+        Fetched {
+            values: vec![None; self.inputs.len()],
+            counts: vec![(0, 0); self.features],
+            rows: FetchedRows::default(),
+        }
     }
 
     /// Computes those of `inputs` that `fetched` lacks, for the rows of all `batches`.
-    pub(crate) fn fetch(
+    pub(crate) fn compute(
         &self,
         inputs: impl Iterator<Item = usize>,
         tables: &[Table],
@@ -253,7 +260,8 @@ impl Feed {
         fetched: &mut Fetched,
     ) {
         let missing = Vec::from_iter(inputs.filter(|&input| fetched.values[input].is_none()));
-        let found = self.select(missing.iter().copied(), &[], tables, batches, &mut fetched.counts);
+        let Fetched { rows, counts, .. } = fetched;
+        let found = self.select(missing.iter().copied(), &[], tables, rows, batches, counts);
         for (input, values) in missing.into_iter().zip(found) {
             fetched.values[input] = Some(values);
         }
@@ -266,6 +274,7 @@ impl Feed {
         inputs: impl Iterator<Item = usize>,
         shared: &[bool],
         tables: &[Table],
+        fetched: &FetchedRows,
         batches: &[&Encoded],
         counts: &mut [Lookups],
     ) -> Vec<Values> {
@@ -281,7 +290,8 @@ impl Feed {
                     let table = &tables[lookup.table];
                     let out = &mut out[lookup.start..];
                     let slots = lookup.slots(batches);
-                    scratch.find(lookup, table, rows, slots.map(|slots| (slots, *width)), counts);
+                    let layout = slots.map(|slots| (slots, *width));
+                    scratch.find(lookup, table, fetched, rows, layout, counts);
                     if slots.is_some() {
                         scratch.read(table, out);
                     } else {
@@ -368,6 +378,7 @@ impl<'t> Scratch<'t> {
         &mut self,
         lookup: &Lookup,
         table: &'t Table,
+        fetched: &'t FetchedRows,
         rows: impl Iterator<Item = (&'a Encoded, usize)>,
         slots: Option<(usize, usize)>,
         counts: &mut [Lookups],
@@ -379,6 +390,7 @@ impl<'t> Scratch<'t> {
         // A feature that several lookups use is counted once.
         lookup.features.iter().for_each(|&feature| counts[feature] = (0, 0));
         let weighted = matches!(lookup.combine, Combine::Pool { weighted: true, .. });
+        let is_fetched = table.needs_fetch();
         for (sample, (batch, row)) in rows.enumerate() {
             for &feature in &lookup.features {
                 let keys = &batch.features[feature];
@@ -393,7 +405,11 @@ impl<'t> Scratch<'t> {
                         Some((_, stride)) => sample * stride + slot * table.dim,
                         None => self.found.len() * table.dim,
                     };
-                    let row = table.find(keys.keys[at]);
+                    let key = keys.keys[at];
+                    let row = match is_fetched {
+                        true => fetched.get(lookup.table, key, table.dim).expect("a fetched key"),
+                        false => table.find(key),
+                    };
                     counts[feature].0 += 1;
                     counts[feature].1 += u64::from(matches!(row, Row::Unseen(_)));
                     self.found.push((row, target));

@@ -503,6 +503,7 @@ impl Delta {
             splits: Default::default(),
             ids,
             profile,
+            source: None,
         };
         model.reserve_like(&base);
         Ok(model)

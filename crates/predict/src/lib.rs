@@ -25,6 +25,7 @@ pub mod builtin;
 mod drift;
 pub mod export;
 mod feed;
+mod fetch;
 mod follow;
 mod ids;
 pub mod onnx;
@@ -45,9 +46,10 @@ pub use downpour_features::Encoded;
 pub use downpour_features::drift::{Drift, Report, Tally};
 pub use downpour_model::export::{Column, ColumnKind, RowType, Unseen};
 pub use export::Interruptible;
+pub use fetch::{RowSource, TableKeys, TableRows};
 pub use follow::Follower;
 pub use onnx::{Graph, Output, probe};
-pub use predictor::{Predictions, Predictor};
+pub use predictor::{Predictions, Predictor, Ready};
 pub use scratch::Scratch;
 
 #[cfg(doctest)]
@@ -79,6 +81,9 @@ pub enum Error {
         /// What is wrong, and how to fix it.
         problem: String,
     },
+    /// Rows that another process holds cannot be obtained. A later attempt may succeed.
+    #[error("rows are unavailable: {0}")]
+    Unavailable(String),
     /// ONNX Runtime is missing or failed.
     #[error("ONNX Runtime: {0}")]
     Runtime(String),

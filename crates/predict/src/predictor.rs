@@ -18,11 +18,12 @@ use downpour_model::signature::Signature;
 use crate::drift::empty_profile;
 use crate::export::PROFILE_FILE;
 use crate::feed::{Feed, Fetched};
+use crate::fetch::block_on;
 use crate::ids::{IdNetwork, Stage};
 use crate::onnx::Source;
 use crate::runtime::Network;
 use crate::table::Table;
-use crate::{Column, Error, Graph, Output, Report, Result, Tally, sides};
+use crate::{Column, Error, Graph, Output, Report, Result, RowSource, Tally, sides};
 
 /// The number of rows that [`Predictor::predict`] scores at a time, which bounds its memory use.
 const CHUNK_ROWS: usize = 1024;
@@ -30,7 +31,7 @@ const CHUNK_ROWS: usize = 1024;
 const SOURCE: &str = "input";
 
 /// One version of an exported model. It is immutable, and calls from several threads run in
-/// parallel. All methods block.
+/// parallel. Methods that are not `async` block.
 pub struct Predictor {
     pub(crate) shared: Arc<Shared>,
     pub(crate) version: String,
@@ -40,6 +41,42 @@ pub struct Predictor {
     pub(crate) splits: candidates::Splits,
     pub(crate) ids: Option<Arc<IdNetwork>>,
     pub(crate) profile: Arc<Profile>,
+    pub(crate) source: Option<Arc<dyn RowSource>>,
+}
+
+/// Rows whose embeddings are all in memory, so that scoring them waits for nothing. See
+/// [`Predictor::fetch`].
+pub struct Ready<'a> {
+    model: &'a Predictor,
+    work: Work<'a>,
+    fetched: Fetched,
+}
+
+enum Work<'a> {
+    /// The batches have the features that the model computes.
+    Batches(Vec<Cow<'a, Encoded>>),
+    Candidates(Box<candidates::Candidates>),
+}
+
+impl std::fmt::Debug for Ready<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Ready({:?})", self.model)
+    }
+}
+
+impl Ready<'_> {
+    /// Scores the rows on the calling thread, and adds them and their scores to `tally`.
+    ///
+    /// # Errors
+    /// Fails if the network fails or a row is damaged. Then `tally` is unchanged.
+    pub fn run(self, tally: Option<&mut Tally>) -> Result<Predictions> {
+        match self.work {
+            Work::Batches(batches) => self.model.score(&batches, self.fetched, tally),
+            Work::Candidates(candidates) => {
+                self.model.score_candidates(&candidates, &self.fetched.rows, tally)
+            }
+        }
+    }
 }
 
 /// The parts that an incremental checkpoint cannot change.
@@ -150,6 +187,7 @@ impl Predictor {
             splits: Default::default(),
             ids,
             profile: profile.into(),
+            source: None,
         })
     }
 
@@ -321,32 +359,81 @@ impl Predictor {
         lookups
     }
 
-    /// Reads all rows that `inputs` need for a whole run, except those of earlier stages.
-    fn fetch(
+    /// Fetches the rows that `inputs` read for `batches`.
+    async fn fetch_inputs(
+        &self,
+        inputs: &[usize],
+        batches: &[Cow<'_, Encoded>],
+        fetched: &mut Fetched,
+    ) -> Result<()> {
+        if !self.needs_fetch() {
+            return Ok(());
+        }
+        let mut lookups = Vec::new();
+        for (feature, table) in self.shared.feed.lookups_of(inputs.iter().copied()) {
+            for batch in batches {
+                lookups.push((table, batch.features[feature].keys.as_slice()));
+            }
+        }
+        self.fetch_rows(lookups, &mut fetched.rows).await
+    }
+
+    /// Computes `inputs` for a whole run, except those of earlier stages.
+    fn compute(
         &self,
         inputs: impl Iterator<Item = usize>,
         batches: &[&Encoded],
         fetched: &mut Fetched,
     ) -> Result<()> {
-        self.shared.feed.fetch(inputs, &self.tables, batches, fetched);
+        self.shared.feed.compute(inputs, &self.tables, batches, fetched);
         self.check_intact()
     }
 
     /// Checks `batches`, and appends the features of `stages` unless they have them.
-    fn run_stages(&self, batches: &mut [Cow<'_, Encoded>], stages: &[Stage]) -> Result<Fetched> {
+    async fn run_stages(
+        &self,
+        batches: &mut [Cow<'_, Encoded>],
+        stages: &[Stage],
+    ) -> Result<Fetched> {
         batches.iter().try_for_each(|batch| self.check(batch))?;
         let mut fetched = self.shared.feed.start();
+        let has_rows = batches.iter().any(|batch| batch.rows() > 0);
         for stage in stages {
             if batches.iter().any(|batch| batch.features.len() != stage.features.start) {
                 continue;
             }
-            if batches.iter().any(|batch| batch.rows() > 0) {
+            if has_rows {
+                self.fetch_inputs(&stage.inputs, batches, &mut fetched).await?;
                 let known = Vec::from_iter(batches.iter().map(Cow::as_ref));
-                self.fetch(stage.inputs.iter().copied(), &known, &mut fetched)?;
+                self.compute(stage.inputs.iter().copied(), &known, &mut fetched)?;
             }
             stage.append(batches, &fetched).map_err(|error| self.blame(error))?;
         }
         Ok(fetched)
+    }
+
+    /// Gets all embeddings that `batches` need into memory. The future is ready at once if they
+    /// are there already, and it needs no runtime. [`Predictor::run`] does this too, but blocks.
+    ///
+    /// # Errors
+    /// Fails if a row is damaged or unavailable, or has a list where the model takes one value.
+    ///
+    /// # Panics
+    /// Panics if a batch was not encoded with [`Predictor::schema`].
+    pub async fn fetch<'a>(&'a self, batches: &[&'a Encoded]) -> Result<Ready<'a>> {
+        let batches = Vec::from_iter(batches.iter().copied().map(Cow::Borrowed));
+        self.fetch_batches(batches).await
+    }
+
+    async fn fetch_batches<'a>(&'a self, mut batches: Vec<Cow<'a, Encoded>>) -> Result<Ready<'a>> {
+        if batches.iter().all(|batch| batch.rows() == 0) {
+            let work = Work::Batches(Vec::new());
+            return Ok(Ready { model: self, work, fetched: self.shared.feed.start() });
+        }
+        let mut fetched = self.run_stages(&mut batches, self.stages()).await?;
+        let inputs = Vec::from_iter(0..fetched.values.len());
+        self.fetch_inputs(&inputs, &batches, &mut fetched).await?;
+        Ok(Ready { model: self, work: Work::Batches(batches), fetched })
     }
 
     /// Returns `batch` with the features that the model computes. It must then be scored alone.
@@ -357,7 +444,7 @@ impl Predictor {
     /// Like [`Predictor::with_computed_features`], for only the first `stages`.
     pub(crate) fn with_features_of(&self, stages: &[Stage], batch: Encoded) -> Result<Encoded> {
         let mut batch = Cow::Owned(batch);
-        self.run_stages(std::slice::from_mut(&mut batch), stages)?;
+        block_on(self.run_stages(std::slice::from_mut(&mut batch), stages))?;
         Ok(batch.into_owned())
     }
 
@@ -369,7 +456,7 @@ impl Predictor {
     /// # Panics
     /// Panics if a batch was not encoded with [`Predictor::schema`].
     pub fn run(&self, batches: &[&Encoded]) -> Result<Predictions> {
-        self.score(batches, None)
+        block_on(self.fetch(batches))?.run(None)
     }
 
     /// Like [`Predictor::run`], but also adds the rows and their scores to `tally`.
@@ -377,20 +464,23 @@ impl Predictor {
     /// # Errors
     /// See [`Predictor::run`]. After an error, `tally` is unchanged.
     pub fn run_and_count(&self, batches: &[&Encoded], tally: &mut Tally) -> Result<Predictions> {
-        self.score(batches, Some(tally))
+        block_on(self.fetch(batches))?.run(Some(tally))
     }
 
-    fn score(&self, batches: &[&Encoded], tally: Option<&mut Tally>) -> Result<Predictions> {
+    fn score(
+        &self,
+        batches: &[Cow<'_, Encoded>],
+        mut fetched: Fetched,
+        tally: Option<&mut Tally>,
+    ) -> Result<Predictions> {
         let graph = &self.shared.graph;
         let rows = batches.iter().map(|batch| batch.rows()).sum();
         if rows == 0 {
             return Ok(Predictions { rows, values: vec![Vec::new(); self.outputs().len()] });
         }
-        let mut prepared = Vec::from_iter(batches.iter().copied().map(Cow::Borrowed));
-        let mut fetched = self.run_stages(&mut prepared, self.stages())?;
-        let batches = &Vec::from_iter(prepared.iter().map(Cow::as_ref));
+        let batches = &Vec::from_iter(batches.iter().map(Cow::as_ref));
         // This includes the inputs of stages that ran earlier, whose lookups the tally needs.
-        self.fetch(0..fetched.values.len(), batches, &mut fetched)?;
+        self.compute(0..fetched.values.len(), batches, &mut fetched)?;
         let inputs = fetched.values.into_iter().take(self.network.inputs().len()).flatten();
         let results = self
             .network

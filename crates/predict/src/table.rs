@@ -15,7 +15,7 @@ use foldhash::HashMap;
 
 use self::spilled::Spilled;
 pub(crate) use self::update::Update;
-use crate::{Error, Result, RowType, Unseen};
+use crate::{Error, Result, RowType, TableKeys, TableRows, Unseen};
 
 /// Tables of up to this many rows get a hash index, which is several times faster than a search.
 /// Building one for a larger table would delay loading.
@@ -51,6 +51,16 @@ impl Changes {
         self.starts.insert(key, REMOVED);
     }
 
+    /// Returns `None` if the key was neither inserted nor removed.
+    #[inline]
+    pub(crate) fn get(&self, key: u64, dim: usize) -> Option<Row<'_>> {
+        let Some(row) = self.floats.get(*self.starts.get(&key)?..) else {
+            return Some(Row::Unseen(key));
+        };
+        prefetch(row.as_ptr());
+        Some(Row::Changed(&row[..dim]))
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.starts.capacity() * size_of::<(u64, usize)>() + size_of_val(&self.floats[..])
     }
@@ -66,6 +76,9 @@ pub(crate) enum Row<'a> {
     Unseen(u64),
 }
 
+/// Returns true for the keys of a table that this process holds.
+pub(crate) type Holds = Arc<dyn Fn(u64) -> bool + Send + Sync>;
+
 #[derive(Clone)]
 pub(crate) struct Table {
     pub(crate) name: String,
@@ -79,6 +92,8 @@ pub(crate) struct Table {
     /// An export that is being written has none, and a sample of its rows in `changes`.
     parts: Arc<[TableFile]>,
     part_salt: u64,
+    /// `None` if this process holds all keys. The others come from a [`crate::RowSource`].
+    pub(crate) slice: Option<Holds>,
     /// Like `changes`, but older and on disk.
     spilled: Vec<Arc<Spilled>>,
     /// The position of each key, for a small table.
@@ -127,6 +142,7 @@ impl Table {
             rows: info.rows,
             parts: parts.into(),
             part_salt: info.part_salt.unwrap_or(0),
+            slice: None,
             spilled: Vec::new(),
             changes: Vec::new(),
         })
@@ -143,12 +159,29 @@ impl Table {
     }
 
     #[inline]
+    pub(crate) fn holds(&self, key: u64) -> bool {
+        self.slice.as_ref().is_none_or(|holds| holds(key))
+    }
+
+    /// Returns true if the rows of a batch must be fetched before it is scored.
+    #[inline]
+    pub(crate) fn needs_fetch(&self) -> bool {
+        self.slice.is_some()
+    }
+
+    /// Returns the file that has the row of `key`, if the export has one.
+    #[inline]
+    fn file_of(&self, key: u64) -> Option<&TableFile> {
+        let part = shard_of(key, self.part_salt, self.parts.len() as u32);
+        self.parts.get(part.0 as usize)
+    }
+
+    #[inline]
     fn find_stored(&self, key: u64) -> Option<(&TableFile, usize)> {
         if let Some(index) = &self.index {
             return Some((&self.parts[0], *index.get(&key)? as usize));
         }
-        let part = shard_of(key, self.part_salt, self.parts.len() as u32);
-        let file = self.parts.get(part.0 as usize)?;
+        let file = self.file_of(key)?;
         let found = position(file.keys(), key);
         file.verify(found);
         Some((file, found.ok()?))
@@ -156,13 +189,14 @@ impl Table {
 
     /// Finds the row of `key`, and starts loading it into the CPU's cache. Finding many rows before
     /// reading any lets their cache misses overlap.
+    ///
+    /// # Panics
+    /// Panics if another process holds the key, which must not pass for an unseen one.
     #[inline]
     pub(crate) fn find(&self, key: u64) -> Row<'_> {
-        let mut changes = self.changes.iter().rev();
-        if let Some(row) = changes.find_map(|new| Some(new.floats.get(*new.starts.get(&key)?..))) {
-            let Some(row) = row else { return Row::Unseen(key) };
-            prefetch(row.as_ptr());
-            return Row::Changed(&row[..self.dim]);
+        assert!(self.holds(key), "another server holds key {key} of table {:?}", self.name);
+        if let Some(row) = self.changes.iter().rev().find_map(|new| new.get(key, self.dim)) {
+            return row;
         }
         if let Some(row) = self.spilled.iter().rev().find_map(|spilled| spilled.find(key)) {
             return row;
@@ -250,6 +284,17 @@ impl Table {
         self.changes.clear();
         Ok(())
     }
+}
+
+/// Reads the rows of `wanted`, which `tables` must hold.
+pub(crate) async fn read(tables: &[Table], wanted: &[TableKeys]) -> Result<Vec<TableRows>> {
+    let read = |TableKeys { table, keys }: &TableKeys| {
+        let table = &tables[*table];
+        let mut rows = TableRows::default();
+        keys.iter().for_each(|&key| rows.push(table.find(key), table.dim));
+        rows
+    };
+    std::future::ready(Ok(wanted.iter().map(read).collect())).await
 }
 
 /// Finds `key` in ascending `keys`, with the result of a binary search.

@@ -41,7 +41,12 @@ impl Error {
 
 impl From<downpour_predict::Error> for Error {
     fn from(error: downpour_predict::Error) -> Self {
-        if error.is_bad_input() { Self::invalid(error.to_string()) } else { Self::internal(error) }
+        let status = match error {
+            downpour_predict::Error::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            _ if error.is_bad_input() => StatusCode::BAD_REQUEST,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self::new(status, error.to_string())
     }
 }
 

@@ -1,15 +1,17 @@
 //! Scores many candidates for one user, whose side is hashed, looked up and computed once.
 
+use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
 use arrow_schema::{DataType, Field, Schema};
 use downpour_features::drift::Lookups;
-use downpour_features::{Chunk, Encoded, Keys};
+use downpour_features::{Chunk, Encoded, Keys, Number};
 use parking_lot::Mutex;
 
 use super::split::split;
-use super::{Predictions, Predictor, SOURCE};
+use super::{Predictions, Predictor, Ready, SOURCE, Work};
+use crate::fetch::{FetchedRows, block_on};
 use crate::runtime::{Network, Port, Values};
 use crate::{Error, Result, Tally};
 
@@ -28,6 +30,12 @@ type Sides = Vec<bool>;
 /// The splits of one network that requests have asked for.
 #[derive(Default)]
 pub(crate) struct Splits(Mutex<Vec<(Sides, Option<Arc<Parts>>)>>);
+
+impl Clone for Splits {
+    fn clone(&self) -> Self {
+        Self(self.0.lock().clone().into())
+    }
+}
 
 struct Parts {
     user: Network,
@@ -70,11 +78,13 @@ impl Splits {
 }
 
 /// The encoded rows of one user.
-struct Candidates {
+pub(super) struct Candidates {
     first: Encoded,
     all: Encoded,
     /// For each feature, whether it is the user's.
     shared: Vec<bool>,
+    /// For each number, whether it is the user's.
+    shared_numbers: Vec<bool>,
 }
 
 impl Predictor {
@@ -88,10 +98,41 @@ impl Predictor {
         columns: &[(Field, ArrayRef)],
         tally: Option<&mut Tally>,
     ) -> Result<Predictions> {
+        block_on(self.fetch_for_user(columns))?.run(tally)
+    }
+
+    /// Like [`Predictor::fetch`], for the `columns` of [`Predictor::run_for_user`].
+    ///
+    /// # Errors
+    /// See [`Predictor::run_for_user`].
+    pub async fn fetch_for_user(&self, columns: &[(Field, ArrayRef)]) -> Result<Ready<'_>> {
+        let Some(candidates) = self.encode_for_user(columns)? else {
+            return self.fetch_batches(Vec::new()).await;
+        };
+        if candidates.all.rows() == 1 || self.ids.is_some() {
+            return self.fetch_batches(vec![Cow::Owned(candidates.all)]).await;
+        }
+        self.check(&candidates.all)?;
+        let mut fetched = self.shared.feed.start();
+        if self.needs_fetch() {
+            let mut lookups = Vec::new();
+            for (feature, table) in self.shared.feed.lookups() {
+                lookups.push((table, candidates.first.features[feature].keys.as_slice()));
+                if !candidates.shared[feature] {
+                    lookups.push((table, candidates.all.features[feature].keys.as_slice()));
+                }
+            }
+            self.fetch_rows(lookups, &mut fetched.rows).await?;
+        }
+        Ok(Ready { model: self, work: Work::Candidates(candidates.into()), fetched })
+    }
+
+    /// Returns `None` if there are no rows.
+    fn encode_for_user(&self, columns: &[(Field, ArrayRef)]) -> Result<Option<Candidates>> {
         let rows =
             columns.iter().map(|(_, array)| array.len()).find(|&rows| rows != 1).unwrap_or(1);
         if rows == 0 {
-            return self.run(&[]);
+            return Ok(None);
         }
         let users = columns.iter().filter(|(_, array)| array.len() == 1);
         let bytes: usize = users.clone().map(|(_, array)| row_bytes(array)).sum();
@@ -104,19 +145,19 @@ impl Predictor {
             return Err(Error::Request { field: "user".into(), problem });
         }
         let users = Vec::from_iter(users.map(|(field, _)| field.name().as_str()));
-        let candidates = self.encode_candidates(columns, &users, rows)?;
-        if rows == 1 || self.ids.is_some() {
-            return self.score(&[&candidates.all], tally);
-        }
-        self.check(&candidates.all)?;
-        let numbers = self.schema().numbers().iter();
-        let numbers =
-            Vec::from_iter(numbers.map(|number| {
-                users.contains(&&*number.column) || !self.schema().uses_number(number)
-            }));
-        let sides = self.shared.feed.shared_inputs(&candidates.shared, &numbers);
+        self.encode_candidates(columns, &users, rows).map(Some)
+    }
+
+    pub(super) fn score_candidates(
+        &self,
+        candidates: &Candidates,
+        fetched: &FetchedRows,
+        tally: Option<&mut Tally>,
+    ) -> Result<Predictions> {
+        let rows = candidates.all.rows();
+        let sides = self.shared.feed.shared_inputs(&candidates.shared, &candidates.shared_numbers);
         let mut lookups = vec![(0, 0); candidates.shared.len()];
-        let results = self.run_candidates(&candidates, &sides, &mut lookups);
+        let results = self.run_candidates(candidates, fetched, &sides, &mut lookups);
         let predictions = self.predictions(rows, &results.map_err(|error| self.blame(error))?)?;
         if let Some(tally) = tally {
             self.profile.count(&[&candidates.all], &lookups, &predictions.values, tally);
@@ -173,22 +214,31 @@ impl Predictor {
                 weights: weights.repeat(rows),
             };
         }
-        Ok(Candidates { first, all, shared })
+        let is_shared =
+            |number: &Number| users.contains(&&*number.column) || !schema.uses_number(number);
+        let shared_numbers = schema.numbers().iter().map(is_shared).collect();
+        Ok(Candidates { first, all, shared, shared_numbers })
     }
 
     fn run_candidates(
         &self,
         candidates: &Candidates,
+        fetched: &FetchedRows,
         sides: &Sides,
         lookups: &mut [Lookups],
     ) -> Result<Vec<Vec<f32>>> {
         let whole = |lookups: &mut [Lookups]| {
-            let inputs =
-                self.inputs_of(&self.network, &candidates.all, &candidates.shared, lookups)?;
+            let inputs = self.inputs_of(
+                &self.network,
+                &candidates.all,
+                &candidates.shared,
+                fetched,
+                lookups,
+            )?;
             self.network.run::<f32>(candidates.all.rows(), inputs, &self.shared.graph.outputs)
         };
         let Some(parts) = self.splits.get(&self.network, sides) else { return whole(lookups) };
-        let results = self.run_parts(&parts, candidates, lookups);
+        let results = self.run_parts(&parts, candidates, fetched, lookups);
         if parts.is_exact.get() == Some(&true) {
             return results;
         }
@@ -205,17 +255,18 @@ impl Predictor {
         &self,
         parts: &Parts,
         candidates: &Candidates,
+        fetched: &FetchedRows,
         lookups: &mut [Lookups],
     ) -> Result<Vec<Vec<f32>>> {
         let rows = candidates.all.rows();
-        let inputs = self.inputs_of(&parts.user, &candidates.first, &[], lookups)?;
+        let inputs = self.inputs_of(&parts.user, &candidates.first, &[], fetched, lookups)?;
         let boundary = parts.user.run::<f32>(1, inputs, &parts.boundary)?;
         for (keys, unseen) in &mut *lookups {
             *keys *= rows as u64;
             *unseen *= rows as u64;
         }
         let mut inputs =
-            self.inputs_of(&parts.rest, &candidates.all, &candidates.shared, lookups)?;
+            self.inputs_of(&parts.rest, &candidates.all, &candidates.shared, fetched, lookups)?;
         inputs.extend(boundary.iter().map(|row| Values::Floats(row.repeat(rows))));
         parts.rest.run(rows, inputs, &self.shared.graph.outputs)
     }
@@ -226,12 +277,14 @@ impl Predictor {
         part: &Network,
         batch: &Encoded,
         shared: &[bool],
+        fetched: &FetchedRows,
         lookups: &mut [Lookups],
     ) -> Result<Vec<Values>> {
         let index =
             |port: &Port| self.network.inputs().iter().position(|own| own.name == port.name);
         let inputs = part.inputs().iter().filter_map(index);
-        let values = self.shared.feed.select(inputs, shared, &self.tables, &[batch], lookups);
+        let values =
+            self.shared.feed.select(inputs, shared, &self.tables, fetched, &[batch], lookups);
         self.shared.damage.check()?;
         Ok(values)
     }
