@@ -134,9 +134,38 @@ fn clock(id: libc::clockid_t) -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec.unsigned_abs() as u32)
 }
 
-/// Returns the size of the machine's memory in bytes.
+/// Starts to read the pages of `mapped`, which is a part of a mapped file, and does not wait.
+pub fn will_need<T>(mapped: &[T]) {
+    if mapped.is_empty() {
+        return;
+    }
+    let start = mapped.as_ptr().cast::<libc::c_void>().cast_mut();
+    let offset = start.addr() % rustix::param::page_size();
+    let length = offset + size_of_val(mapped);
+    // SAFETY: This advice changes no memory. If it fails, the pages are read when they are used.
+    unsafe { libc::madvise(start.wrapping_byte_sub(offset), length, libc::MADV_WILLNEED) };
+}
+
+/// Returns the bytes of memory that this process may use: the machine's, or its cgroup's limit.
 #[must_use]
-pub fn memory_bytes() -> Option<u64> {
+pub fn memory_limit() -> Option<u64> {
+    machine_memory().into_iter().chain(cgroup_limit()).min()
+}
+
+/// Returns the lowest limit of this process's group and its ancestors; see cgroups(7).
+fn cgroup_limit() -> Option<u64> {
+    let limit = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let file = if controllers.is_empty() { "memory.max" } else { "memory.limit_in_bytes" };
+        let root = Path::new("/sys/fs/cgroup").join(controllers);
+        let read =
+            |group| fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse().ok();
+        Path::new(group).ancestors().filter_map(read).min()
+    };
+    fs::read_to_string("/proc/self/cgroup").ok()?.lines().filter_map(limit).min()
+}
+
+fn machine_memory() -> Option<u64> {
     // SAFETY: The call has no preconditions.
     let pages = unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) };
     Some(u64::try_from(pages).ok()? * rustix::param::page_size() as u64)

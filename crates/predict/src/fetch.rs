@@ -11,9 +11,10 @@ use std::thread::{self, Thread};
 
 use downpour_features::pool::PADDING_KEY;
 use futures::future::{BoxFuture, try_join};
+use tokio::task::coop::unconstrained;
 
 use crate::table::{Changes, Row, Table};
-use crate::{Error, Predictor, Result};
+use crate::{Encoded, Error, Predictor, Result};
 
 /// Some keys of one table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,22 +32,6 @@ pub struct TableRows {
     pub found: Vec<bool>,
     /// The rows that were found, in the order of their keys, before any projection.
     pub values: Vec<f32>,
-}
-
-impl TableRows {
-    /// Appends the answer for one more key.
-    pub(crate) fn push(&mut self, row: Row, dim: usize) {
-        self.found.push(!matches!(row, Row::Unseen(_)));
-        match row {
-            Row::Changed(floats) => self.values.extend(floats),
-            Row::Stored(file, index) => {
-                let start = self.values.len();
-                self.values.resize(start + dim, 0.0);
-                file.read(index, &mut self.values[start..]);
-            }
-            Row::Unseen(_) => {}
-        }
-    }
 }
 
 /// Supplies the rows of one version that another process holds.
@@ -84,6 +69,7 @@ impl FetchedRows {
                 return Err(malformed());
             }
             let fetched = &mut self.tables[*table];
+            fetched.reserve(keys.len(), dim);
             let mut values = values.chunks_exact(dim);
             for (&key, &is_found) in keys.iter().zip(found) {
                 match is_found.then(|| values.next()).flatten() {
@@ -135,8 +121,20 @@ impl Predictor {
     }
 
     /// Returns true if scoring may have to wait for a disk or for another process.
-    pub(crate) fn needs_fetch(&self) -> bool {
+    #[must_use]
+    pub fn needs_fetch(&self) -> bool {
         self.tables.iter().any(Table::needs_fetch)
+    }
+
+    /// Returns true if [`Predictor::fetch`] is not expected to wait for the rows of `batch`. IDs
+    /// that the model computes are not known yet, and a cached row may still be evicted.
+    #[must_use]
+    pub fn is_in_memory(&self, batch: &Encoded) -> bool {
+        self.shared.feed.lookups().into_iter().all(|(feature, table)| {
+            let table = &self.tables[table];
+            let mut keys = batch.features.get(feature).into_iter().flat_map(|keys| &keys.keys);
+            !table.needs_fetch() || keys.all(|&key| key == PADDING_KEY || table.is_in_memory(key))
+        })
     }
 
     /// Adds the rows of `lookups`, which are (table, keys), to `rows` unless they are in memory.
@@ -200,7 +198,8 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let mut future = pin!(future);
+    // A runtime could not give the future a new budget while its thread is parked.
+    let mut future = pin!(unconstrained(future));
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => return output,

@@ -51,6 +51,7 @@ pub use follow::Follower;
 pub use onnx::{Graph, Output, probe};
 pub use predictor::{Predictions, Predictor, Ready};
 pub use scratch::Scratch;
+pub use table::set_row_memory;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/rust/predict.md")]

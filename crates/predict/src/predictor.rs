@@ -22,7 +22,7 @@ use crate::fetch::block_on;
 use crate::ids::{IdNetwork, Stage};
 use crate::onnx::Source;
 use crate::runtime::Network;
-use crate::table::Table;
+use crate::table::{Budget, Table};
 use crate::{Column, Error, Graph, Output, Report, Result, RowSource, Tally, sides};
 
 /// The number of rows that [`Predictor::predict`] scores at a time, which bounds its memory use.
@@ -112,7 +112,8 @@ impl Predictor {
     ///
     /// Tables are memory-mapped. Those of a small model are verified now, and the rows of a large
     /// one when they are first used. From a bucket, they are first downloaded to the temporary
-    /// directory (`TMPDIR`).
+    /// directory (`TMPDIR`). If they do not [fit in memory](crate::set_row_memory), a cache keeps
+    /// the frequent rows.
     ///
     /// # Errors
     /// Fails if the export is incomplete or damaged, if its model cannot score raw rows, or if ONNX
@@ -133,7 +134,8 @@ impl Predictor {
         Ok(model)
     }
 
-    pub(crate) fn open(export: &Export, tables: Vec<Table>) -> Result<Self> {
+    pub(crate) fn open(export: &Export, mut tables: Vec<Table>) -> Result<Self> {
+        Budget::of_process()?.apply(&mut tables);
         let features = export.features().clone();
         let invalid = |problem: &str| Error::model(export.name(), problem);
         let Some(onnx) = &features.onnx else {

@@ -1,5 +1,7 @@
 //! An embedding table for scoring: memory-mapped files, and the rows that changed since.
 
+mod cache;
+mod read;
 mod spilled;
 mod update;
 
@@ -13,9 +15,13 @@ use downpour_core::simd::prefetch::prefetch;
 use downpour_model::export::{Export, Features, TableFile};
 use foldhash::HashMap;
 
+pub(crate) use self::cache::Budget;
+use self::cache::Cache;
+pub use self::cache::set_row_memory;
+pub(crate) use self::read::read;
 use self::spilled::Spilled;
 pub(crate) use self::update::Update;
-use crate::{Error, Result, RowType, TableKeys, TableRows, Unseen};
+use crate::{Error, Result, RowType, Unseen};
 
 /// Tables of up to this many rows get a hash index, which is several times faster than a search.
 /// Building one for a larger table would delay loading.
@@ -45,6 +51,11 @@ impl Changes {
         } else {
             self.floats[*start..][..row.len()].copy_from_slice(row);
         }
+    }
+
+    pub(crate) fn reserve(&mut self, rows: usize, dim: usize) {
+        self.starts.reserve(rows);
+        self.floats.reserve(rows * dim);
     }
 
     pub(crate) fn remove(&mut self, key: u64) {
@@ -96,6 +107,8 @@ pub(crate) struct Table {
     pub(crate) slice: Option<Holds>,
     /// Like `changes`, but older and on disk.
     spilled: Vec<Arc<Spilled>>,
+    /// Copies of some rows of `spilled` and `parts`, if the model does not fit in memory.
+    cache: Option<Cache>,
     /// The position of each key, for a small table.
     index: Option<Arc<HashMap<u64, u32>>>,
     /// Oldest first. Versions share these, and each is more than twice as large as the next, so
@@ -143,6 +156,7 @@ impl Table {
             parts: parts.into(),
             part_salt: info.part_salt.unwrap_or(0),
             slice: None,
+            cache: None,
             spilled: Vec::new(),
             changes: Vec::new(),
         })
@@ -166,7 +180,27 @@ impl Table {
     /// Returns true if the rows of a batch must be fetched before it is scored.
     #[inline]
     pub(crate) fn needs_fetch(&self) -> bool {
-        self.slice.is_some()
+        self.slice.is_some() || self.cache.is_some()
+    }
+
+    /// Returns true if a fetch of `key` would wait neither for a disk nor for another process.
+    pub(crate) fn is_in_memory(&self, key: u64) -> bool {
+        let is_cached = |cache: &Cache| cache.contains(key) || self.find_changed(key).is_some();
+        self.holds(key) && self.cache.as_ref().is_none_or(is_cached)
+    }
+
+    /// Returns the number of rows in the files that this process has.
+    fn stored_rows(&self) -> u64 {
+        self.parts.iter().map(|file| file.keys().len() as u64).sum()
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        self.stored_rows() * (size_of::<u64>() + self.dim * self.row_type.element().1) as u64
+    }
+
+    #[inline]
+    fn find_changed(&self, key: u64) -> Option<Row<'_>> {
+        self.changes.iter().rev().find_map(|changes| changes.get(key, self.dim))
     }
 
     /// Returns the file that has the row of `key`, if the export has one.
@@ -195,7 +229,7 @@ impl Table {
     #[inline]
     pub(crate) fn find(&self, key: u64) -> Row<'_> {
         assert!(self.holds(key), "another server holds key {key} of table {:?}", self.name);
-        if let Some(row) = self.changes.iter().rev().find_map(|new| new.get(key, self.dim)) {
+        if let Some(row) = self.find_changed(key) {
             return row;
         }
         if let Some(row) = self.spilled.iter().rev().find_map(|spilled| spilled.find(key)) {
@@ -282,19 +316,21 @@ impl Table {
         }
         self.spilled.push(newest.into());
         self.changes.clear();
+        self.cache = self.cache.as_ref().map(Cache::renewed);
         Ok(())
     }
 }
 
-/// Reads the rows of `wanted`, which `tables` must hold.
-pub(crate) async fn read(tables: &[Table], wanted: &[TableKeys]) -> Result<Vec<TableRows>> {
-    let read = |TableKeys { table, keys }: &TableKeys| {
-        let table = &tables[*table];
-        let mut rows = TableRows::default();
-        keys.iter().for_each(|&key| rows.push(table.find(key), table.dim));
-        rows
-    };
-    std::future::ready(Ok(wanted.iter().map(read).collect())).await
+/// Improves a `guess` of the position of `key` in ascending `keys`, which must not be empty.
+#[inline]
+fn interpolate(keys: &[u64], key: u64, guess: usize) -> usize {
+    let end = keys.len() - 1;
+    let density = end as f64 / (keys[end].wrapping_sub(keys[0]) as f64).max(1.0);
+    let step = (key.abs_diff(keys[guess]) as f64 * density) as usize;
+    match key > keys[guess] {
+        true => guess.saturating_add(step).min(end),
+        false => guess.saturating_sub(step),
+    }
 }
 
 /// Finds `key` in ascending `keys`, with the result of a binary search.
@@ -303,16 +339,10 @@ pub(crate) async fn read(tables: &[Table], wanted: &[TableKeys]) -> Result<Vec<T
 /// pages than a binary search. The window around the guess doubles until it holds the key, which
 /// bounds the cost for raw keys at twice that of a binary search.
 fn position(keys: &[u64], key: u64) -> std::result::Result<usize, usize> {
-    let Some((&first, &last)) = keys.first().zip(keys.last()) else { return Err(0) };
-    let end = keys.len() - 1;
-    let density = end as f64 / (last.wrapping_sub(first) as f64).max(1.0);
+    let Some(end) = keys.len().checked_sub(1) else { return Err(0) };
     let mut guess = 0;
     for _ in 0..if end < 16 { 0 } else { 3 } {
-        let step = (key.abs_diff(keys[guess]) as f64 * density) as usize;
-        guess = match key > keys[guess] {
-            true => guess.saturating_add(step).min(end),
-            false => guess.saturating_sub(step),
-        };
+        guess = interpolate(keys, key, guess);
     }
     let mut low = guess;
     let mut high = guess;

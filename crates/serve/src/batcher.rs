@@ -1,14 +1,20 @@
 //! Scores the waiting requests of one thread together.
+//!
+//! A request whose rows are on disk or on another server moves to a second queue. The thread goes
+//! on scoring while the batches of that queue wait for their rows.
 
+use std::future::poll_fn;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use downpour_predict::Predictions;
+use downpour_predict::{Encoded, Predictions};
 use http::StatusCode;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::error;
 
@@ -17,6 +23,9 @@ use crate::drift::ThreadTally;
 use crate::error::{Error, Result};
 use crate::inputs::{Inputs, arrow};
 use crate::server::Server;
+
+/// The number of batches of one thread that may wait for their rows. Meanwhile the next one grows.
+const FETCHES_MAX: usize = 8;
 
 /// The rows of one request in the predictions of its batch.
 pub(crate) struct Scores {
@@ -34,9 +43,27 @@ impl Scores {
 
 struct Job {
     inputs: Inputs,
+    /// Set if the request had to be encoded alone, to see where its rows are.
+    encoded: Option<Encoded>,
     reply: oneshot::Sender<Result<Scores>>,
     /// The request's shares of `--queue-size` and `--queue-bytes`.
     _permits: [OwnedSemaphorePermit; 2],
+}
+
+impl Job {
+    /// Returns true if the request may have to wait for rows.
+    fn may_wait(&mut self) -> bool {
+        let predictor = &self.inputs.model.predictor;
+        if !predictor.needs_fetch() {
+            return false;
+        }
+        if !self.inputs.is_for_one_user() {
+            // An invalid request fails again when it is scored, which reports the error.
+            let encoded = catch_unwind(AssertUnwindSafe(|| encode(&[&self.inputs])));
+            self.encoded = encoded.ok().and_then(Result::ok);
+        }
+        !self.encoded.as_ref().is_some_and(|encoded| predictor.is_in_memory(encoded))
+    }
 }
 
 /// The queue of one thread. Its permits bound it.
@@ -69,7 +96,7 @@ impl Batcher {
         let (reply, scores) = oneshot::channel();
         self.server.metrics.queue.inc();
         // If the task is gone, the reply is dropped.
-        _ = self.jobs.send(Job { inputs, reply, _permits: permits });
+        _ = self.jobs.send(Job { inputs, encoded: None, reply, _permits: permits });
         self.backlog.wait_for(scores).await.unwrap_or_else(|_| {
             Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, "the server is shutting down"))
         })
@@ -83,10 +110,12 @@ async fn run(
 ) {
     let tallies = Vec::from_iter(server.models.iter().map(|served| served.drift.add_thread()));
     let delay = Duration::from_millis(server.config.batch_delay_ms);
-    let mut jobs = Vec::new();
+    let scorer = Arc::new(Scorer { server: server.clone(), tallies });
+    let (cold_jobs, cold_queue) = mpsc::unbounded_channel();
+    tokio::spawn(run_cold(scorer.clone(), cold_queue));
     while let Some(first) = queue.recv().await {
         let mut rows = first.inputs.rows;
-        jobs.push(first);
+        let mut jobs = vec![first];
         let deadline = tokio::time::Instant::now() + delay;
         while rows < server.config.batch_rows {
             let job = match queue.try_recv() {
@@ -101,73 +130,160 @@ async fn run(
             rows += job.inputs.rows;
             jobs.push(job);
         }
-        server.metrics.queue.sub(jobs.len() as i64);
-        jobs.retain(|job| !job.reply.is_closed());
-        jobs.sort_by_key(|job| job.inputs.model.position);
-        let requests = Vec::from_iter(jobs.iter().map(|job| &job.inputs));
-        let mut results = Vec::with_capacity(jobs.len());
-        let can_join = |a: &&Inputs, b: &&Inputs| {
-            Arc::ptr_eq(&a.model, &b.model) && !a.is_for_one_user() && !b.is_for_one_user()
-        };
-        for requests in requests.chunk_by(can_join) {
-            score(&server, &tallies[requests[0].model.position], requests, &mut results);
+        let mut warm_jobs = Vec::with_capacity(jobs.len());
+        for mut job in jobs {
+            if job.may_wait() {
+                _ = cold_jobs.send(job);
+            } else {
+                warm_jobs.push(job);
+            }
         }
-        for (job, result) in jobs.drain(..).zip(results) {
-            _ = job.reply.send(result);
+        for batch in scorer.batches(warm_jobs) {
+            if batch[0].inputs.model.predictor.needs_fetch() {
+                // It can still wait, for an evicted row or one whose ID the model computes.
+                tokio::spawn(scorer.clone().answer(batch, None));
+            } else {
+                scorer.clone().answer(batch, None).await;
+            }
         }
         // The responses go out, and every readable connection adds to the next batch.
         tokio::task::yield_now().await;
     }
 }
 
-/// Appends the result of each request. A batch that fails is halved until the culprits are alone.
-fn score(
-    server: &Server,
-    tally: &Mutex<ThreadTally>,
-    requests: &[&Inputs],
-    results: &mut Vec<Result<Scores>>,
-) {
-    let start = Instant::now();
-    let predictions = catch_unwind(AssertUnwindSafe(|| predict(tally, requests)))
-        .unwrap_or_else(|_| Err(Error::internal("scoring failed; see the server's log")));
-    match predictions {
-        Ok(predictions) => {
-            server.metrics.batch_rows.observe(predictions.rows as f64);
-            server.metrics.batch_latency.observe(start.elapsed().as_secs_f64());
-            let batch = Arc::new(predictions);
-            let mut end = 0;
-            results.extend(requests.iter().map(|request| {
-                end += request.rows;
-                Ok(Scores { batch: batch.clone(), rows: end - request.rows..end })
-            }));
+/// Serves the requests that may have to wait for rows.
+async fn run_cold(scorer: Arc<Scorer>, mut queue: mpsc::UnboundedReceiver<Job>) {
+    let turns = Arc::new(Semaphore::new(FETCHES_MAX));
+    while let Some(first) = queue.recv().await {
+        let mut turn = turns.clone().acquire_owned().await.ok();
+        let mut rows = first.inputs.rows;
+        let mut jobs = vec![first];
+        while rows < scorer.server.config.batch_rows
+            && let Ok(job) = queue.try_recv()
+        {
+            rows += job.inputs.rows;
+            jobs.push(job);
         }
-        Err(error) if requests.len() == 1 => {
-            if error.status.is_server_error() {
-                error!(error = error.message, "cannot score a request");
+        for batch in scorer.batches(jobs) {
+            if turn.is_none() {
+                turn = turns.clone().acquire_owned().await.ok();
             }
-            results.push(Err(error));
-        }
-        Err(_) => {
-            let (first, second) = requests.split_at(requests.len() / 2);
-            score(server, tally, first, results);
-            score(server, tally, second, results);
+            tokio::spawn(scorer.clone().answer(batch, turn.take()));
         }
     }
 }
 
-fn predict(tally: &Mutex<ThreadTally>, requests: &[&Inputs]) -> Result<Predictions> {
-    let model = &requests[0].model;
-    let predictor = &model.predictor;
-    if requests[0].is_for_one_user() {
-        let columns = arrow::columns(requests).map_err(Error::internal)?;
-        let mut counted = predictor.tally();
-        let predictions = predictor.run_for_user(&columns, Some(&mut counted))?;
-        tally.lock().of(model).merge(&counted);
-        return Ok(predictions);
+/// What the batches of one thread share.
+struct Scorer {
+    server: Arc<Server>,
+    /// One for each model.
+    tallies: Vec<Arc<Mutex<ThreadTally>>>,
+}
+
+impl Scorer {
+    /// Divides jobs that have left their queue into batches, each of which is one run of a model.
+    fn batches(&self, mut jobs: Vec<Job>) -> Vec<Vec<Job>> {
+        self.server.metrics.queue.sub(jobs.len() as i64);
+        jobs.retain(|job| !job.reply.is_closed());
+        jobs.sort_by_key(|job| job.inputs.model.position);
+        let can_join = |a: &Job, b: &Job| {
+            Arc::ptr_eq(&a.inputs.model, &b.inputs.model)
+                && a.encoded.is_some() == b.encoded.is_some()
+                && !a.inputs.is_for_one_user()
+                && !b.inputs.is_for_one_user()
+        };
+        let lengths = Vec::from_iter(jobs.chunk_by(can_join).map(<[Job]>::len));
+        let mut jobs = jobs.into_iter();
+        lengths.into_iter().map(|length| jobs.by_ref().take(length).collect()).collect()
     }
-    let mut encoded = Vec::new();
-    for requests in requests.chunk_by(|a, b| arrow::compatible(a, b)) {
-        encoded.push(predictor.encode(&arrow::batch(requests).map_err(Error::internal)?)?);
+
+    /// Answers each job. A batch that fails is halved until the culprits are alone.
+    async fn answer(self: Arc<Self>, batch: Vec<Job>, _turn: Option<OwnedSemaphorePermit>) {
+        let metrics = &self.server.metrics;
+        let mut batches = vec![batch];
+        while let Some(mut jobs) = batches.pop() {
+            let start = Instant::now();
+            let result = catch_panic(self.predict(&jobs)).await;
+            match result {
+                Ok(predictions) => {
+                    metrics.batch_rows.observe(predictions.rows as f64);
+                    metrics.batch_latency.observe(start.elapsed().as_secs_f64());
+                    let batch = Arc::new(predictions);
+                    let mut end = 0;
+                    for job in jobs {
+                        let rows = end..end + job.inputs.rows;
+                        end = rows.end;
+                        _ = job.reply.send(Ok(Scores { batch: batch.clone(), rows }));
+                    }
+                }
+                // Each half would wait again for rows that are unavailable.
+                Err(error)
+                    if jobs.len() == 1 || error.status == StatusCode::SERVICE_UNAVAILABLE =>
+                {
+                    if error.status.is_server_error() {
+                        error!(error = error.message, "cannot score a request");
+                    }
+                    for job in jobs {
+                        _ = job.reply.send(Err(error.clone()));
+                    }
+                }
+                Err(_) => {
+                    let second = jobs.split_off(jobs.len() / 2);
+                    batches.extend([second, jobs]);
+                }
+            }
+        }
     }
-    Ok(predictor.run_and_count(&Vec::from_iter(&encoded), tally.lock().of(model))?)
+
+    async fn predict(&self, jobs: &[Job]) -> Result<Predictions> {
+        let first = &jobs[0].inputs;
+        let model = &first.model;
+        let predictor = &model.predictor;
+        let tally = &self.tallies[model.position];
+        let start = Instant::now();
+        let record_fetch = || {
+            if predictor.needs_fetch() {
+                self.server.metrics.fetch_latency.observe(start.elapsed().as_secs_f64());
+            }
+        };
+        if first.is_for_one_user() {
+            let columns = arrow::columns(&[first]).map_err(Error::internal)?;
+            let ready = predictor.fetch_for_user(&columns).await?;
+            record_fetch();
+            let mut counted = predictor.tally();
+            let predictions = ready.run(Some(&mut counted))?;
+            tally.lock().of(model).merge(&counted);
+            return Ok(predictions);
+        }
+        // Either all jobs of a batch are encoded, or none.
+        let together = encode_together(jobs)?;
+        let mut encoded = Vec::from_iter(&together);
+        encoded.extend(jobs.iter().filter_map(|job| job.encoded.as_ref()));
+        let ready = predictor.fetch(&encoded).await?;
+        record_fetch();
+        Ok(ready.run(Some(tally.lock().of(model)))?)
+    }
+}
+
+/// Encodes those of `jobs` that are not encoded yet.
+fn encode_together(jobs: &[Job]) -> Result<Vec<Encoded>> {
+    let remaining = jobs.iter().filter(|job| job.encoded.is_none());
+    let requests = Vec::from_iter(remaining.map(|job| &job.inputs));
+    requests.chunk_by(|a, b| arrow::compatible(a, b)).map(encode).collect()
+}
+
+fn encode(requests: &[&Inputs]) -> Result<Encoded> {
+    let batch = arrow::batch(requests).map_err(Error::internal)?;
+    Ok(requests[0].model.predictor.encode(&batch)?)
+}
+
+async fn catch_panic<T>(scoring: impl Future<Output = Result<T>>) -> Result<T> {
+    let mut scoring = pin!(scoring);
+    poll_fn(|context| {
+        let polled = catch_unwind(AssertUnwindSafe(|| scoring.as_mut().poll(context)));
+        polled.unwrap_or_else(|_| {
+            Poll::Ready(Err(Error::internal("scoring failed; see the server's log")))
+        })
+    })
+    .await
 }

@@ -44,6 +44,7 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     let tls = credentials.tls.is_some();
     let socket =
         listen::bind("listen", &config.common.listen, config.common.insecure || tls).await?;
+    downpour_predict::set_row_memory(config.row_memory, config.model.len().max(config.job.len()));
     let mut bases = Vec::new();
     for path in config.model.clone() {
         let load = move || Predictor::load(&path);

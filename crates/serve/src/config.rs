@@ -66,6 +66,10 @@ pub(crate) struct Config {
     /// Directory for the tables of followed checkpoints (default: the temporary directory)
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch_dir: Option<PathBuf>,
+    /// Memory for the rows of all models. If their tables need more than three quarters of it, a
+    /// quarter caches the frequent rows (default: the memory of the container or machine)
+    #[arg(long, value_name = "BYTES")]
+    pub(crate) row_memory: Option<u64>,
     /// Number of threads that score requests. As many again compute recommendations
     #[arg(long, value_name = "N")]
     pub(crate) threads: usize,
@@ -153,6 +157,7 @@ impl Default for Config {
             channel: channel::LIVE.into(),
             poll_ms: 500,
             scratch_dir: None,
+            row_memory: None,
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             batch_rows: 256,
             batch_delay_ms: 0,

@@ -11,6 +11,7 @@ pub(crate) struct Metrics {
     pub(crate) latency: HistogramVec,
     pub(crate) batch_rows: Histogram,
     pub(crate) batch_latency: Histogram,
+    pub(crate) fetch_latency: Histogram,
     pub(crate) queue: IntGauge,
     pub(crate) abandoned: IntCounter,
     pub(crate) connections: IntGauge,
@@ -64,6 +65,10 @@ impl Metrics {
             )),
             batch_latency: registry
                 .latency("downpour_serve_batch_seconds", "Time to score a batch"),
+            fetch_latency: registry.latency(
+                "downpour_serve_fetch_seconds",
+                "Time to fetch the rows of a batch, for a model that is not wholly in memory",
+            ),
             queue: registry
                 .gauge("downpour_serve_queue_requests", "Requests that are waiting to be scored"),
             abandoned: registry.counter(

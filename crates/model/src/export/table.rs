@@ -187,11 +187,18 @@ impl TableFile {
         &self.file.bytes[self.rows.start + index * bytes..][..bytes]
     }
 
+    /// Returns the scale and the offset of the row of `keys()[index]`, if it has 8-bit values.
+    #[inline]
+    #[must_use]
+    pub fn scale(&self, index: usize) -> Option<&[f32; 2]> {
+        let scales: &[[f32; 2]] = bytemuck::cast_slice(&self.file.bytes[self.scales.clone()]);
+        scales.get(index)
+    }
+
     /// Writes the row of `keys()[index]` to `out`, whose length is the table's dimension.
     #[inline]
     pub fn read(&self, index: usize, out: &mut [f32]) {
-        let scales: &[[f32; 2]] = bytemuck::cast_slice(&self.file.bytes[self.scales.clone()]);
-        let scale = scales.get(index).copied().unwrap_or_default();
+        let scale = self.scale(index).copied().unwrap_or_default();
         self.row_type.decode(self.bytes(index), scale, out);
     }
 }

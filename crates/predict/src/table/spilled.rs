@@ -63,12 +63,16 @@ impl Spilled {
         })
     }
 
-    fn keys(&self) -> &[u64] {
+    pub(super) fn keys(&self) -> &[u64] {
         bytemuck::cast_slice(&self.keys)
     }
 
+    pub(super) fn floats(&self, index: usize) -> &[f32] {
+        &bytemuck::cast_slice(&self.rows)[index * self.dim..][..self.dim]
+    }
+
     fn row(&self, index: usize) -> Row<'_> {
-        let floats: &[f32] = &bytemuck::cast_slice(&self.rows)[index * self.dim..][..self.dim];
+        let floats = self.floats(index);
         if floats[0].is_nan() { Row::Unseen(self.keys()[index]) } else { Row::Changed(floats) }
     }
 }

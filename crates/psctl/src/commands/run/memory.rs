@@ -1,11 +1,10 @@
 //! Divides the memory of a node between its server and its workers.
 
-use std::path::Path;
-use std::{env, fs};
+use std::env;
 
 use anyhow::ensure;
 use downpour_core::model::storage::Storage;
-use downpour_platform::memory_bytes;
+use downpour_platform::memory_limit;
 
 use crate::output::{bytes, plural};
 
@@ -22,7 +21,7 @@ pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
 
 /// Returns the server's limit in bytes, or 0 for none.
 pub(super) fn for_server(requested: Option<u64>, workers: u16) -> anyhow::Result<u64> {
-    let Some(total) = [memory_bytes(), of_cgroup(), of_slurm()].into_iter().flatten().min() else {
+    let Some(total) = [memory_limit(), of_slurm()].into_iter().flatten().min() else {
         return Ok(requested.unwrap_or(0));
     };
     let left = total.saturating_sub(u64::from(workers) * WORKER_BYTES_MIN);
@@ -36,19 +35,6 @@ pub(super) fn for_server(requested: Option<u64>, workers: u16) -> anyhow::Result
         plural(workers, "worker")
     );
     Ok(server)
-}
-
-/// Returns the lowest limit of this process's group and its ancestors; see cgroups(7).
-fn of_cgroup() -> Option<u64> {
-    let limit = |line: &str| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let file = if controllers.is_empty() { "memory.max" } else { "memory.limit_in_bytes" };
-        let root = Path::new("/sys/fs/cgroup").join(controllers);
-        let read =
-            |group| fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse().ok();
-        Path::new(group).ancestors().filter_map(read).min()
-    };
-    fs::read_to_string("/proc/self/cgroup").ok()?.lines().filter_map(limit).min()
 }
 
 /// Not every site enforces an allocation with a cgroup.

@@ -1,0 +1,151 @@
+//! Reads many rows at once: from memory if they are there, and otherwise together from disk.
+//!
+//! A page fault waits for one page at a time. So each step of the search first announces its pages
+//! for all keys, which lets the disk work on them in parallel.
+
+use downpour_model::export::TableFile;
+use downpour_platform::will_need;
+use tokio::runtime::Handle;
+
+use super::{Row, Table, interpolate, position};
+use crate::{Result, TableKeys, TableRows, blocking};
+
+/// The number of keys whose pages are read together. More could evict each other before their use.
+const KEYS_MAX: usize = 512;
+/// How far from its last guess a search usually ends, in keys.
+const MARGIN: usize = 8;
+
+/// Like [`TableRows`], but with a row for every key, so that it can be filled in any order.
+struct Answer {
+    dim: usize,
+    found: Vec<bool>,
+    values: Vec<f32>,
+}
+
+impl Answer {
+    fn row(&mut self, index: usize) -> &mut [f32] {
+        &mut self.values[index * self.dim..][..self.dim]
+    }
+
+    fn set(&mut self, index: usize, row: Row) {
+        self.found[index] = !matches!(row, Row::Unseen(_));
+        match row {
+            Row::Changed(floats) => self.row(index).copy_from_slice(floats),
+            Row::Stored(file, place) => file.read(place, self.row(index)),
+            Row::Unseen(_) => {}
+        }
+    }
+
+    fn finish(self) -> TableRows {
+        let Self { dim, found, mut values } = self;
+        let mut end = 0;
+        for index in (0..found.len()).filter(|&index| found[index]) {
+            values.copy_within(index * dim..(index + 1) * dim, end);
+            end += dim;
+        }
+        values.truncate(end);
+        TableRows { found, values }
+    }
+}
+
+/// A key whose row is not in memory.
+struct Miss {
+    key: u64,
+    /// The position of its answer, and its own within that.
+    answer: usize,
+    index: usize,
+}
+
+/// Reads the rows of `wanted`, which `tables` must hold. Inside a runtime, another thread waits for
+/// the disk. Outside of one, the caller has nothing else to do, and may be a forked process.
+pub(crate) async fn read(tables: &[Table], wanted: &[TableKeys]) -> Result<Vec<TableRows>> {
+    let (mut answers, misses) = read_from_memory(tables, wanted);
+    if !misses.is_empty() {
+        let mut own_tables = Vec::new();
+        for keys in wanted {
+            own_tables.push(tables[keys.table].clone());
+        }
+        let read = move || {
+            for chunk in misses.chunks(KEYS_MAX) {
+                read_from_disk(&own_tables, chunk, &mut answers);
+            }
+            Ok(answers)
+        };
+        let has_runtime = Handle::try_current().is_ok();
+        answers = if has_runtime { blocking(read).await? } else { read()? };
+    }
+    Ok(answers.into_iter().map(Answer::finish).collect())
+}
+
+fn read_from_memory(tables: &[Table], wanted: &[TableKeys]) -> (Vec<Answer>, Vec<Miss>) {
+    let mut answers = Vec::with_capacity(wanted.len());
+    let mut misses = Vec::new();
+    for TableKeys { table, keys } in wanted {
+        let table = &tables[*table];
+        let dim = table.dim;
+        let values = vec![0.0; keys.len() * dim];
+        let mut answer = Answer { dim, found: vec![false; keys.len()], values };
+        for (index, &key) in keys.iter().enumerate() {
+            let Some(cache) = &table.cache else {
+                answer.set(index, table.find(key));
+                continue;
+            };
+            if let Some(row) = table.find_changed(key) {
+                answer.set(index, row);
+            } else if let Some(is_found) = cache.get(key, answer.row(index)) {
+                answer.found[index] = is_found;
+            } else {
+                misses.push(Miss { key, answer: answers.len(), index });
+            }
+        }
+        answers.push(answer);
+    }
+    (answers, misses)
+}
+
+/// `tables` has the table of each answer.
+fn read_from_disk(tables: &[Table], misses: &[Miss], answers: &mut [Answer]) {
+    let mut searches: Vec<(&[u64], u64, usize)> = Vec::new();
+    for miss in misses {
+        let table = &tables[miss.answer];
+        let spilled = table.spilled.iter().map(|spilled| spilled.keys());
+        let exported = table.file_of(miss.key).map(TableFile::keys);
+        let files = spilled.chain(exported).filter(|keys| !keys.is_empty());
+        searches.extend(files.map(|keys| (keys, miss.key, 0)));
+    }
+    // The second guess is nearly always on the right page.
+    for _ in 0..2 {
+        for (keys, key, guess) in &mut searches {
+            *guess = interpolate(keys, *key, *guess);
+            let near = guess.saturating_sub(MARGIN)..keys.len().min(*guess + MARGIN);
+            will_need(&keys[near]);
+        }
+    }
+    for miss in misses {
+        announce_row(&tables[miss.answer], miss.key);
+    }
+    for &Miss { key, answer, index } in misses {
+        let table = &tables[answer];
+        let answer = &mut answers[answer];
+        answer.set(index, table.find(key));
+        // A damaged row gets here too, but by then the whole model refuses to answer.
+        if let Some(cache) = &table.cache {
+            let is_found = answer.found[index];
+            cache.insert(key, is_found, answer.row(index));
+        }
+    }
+}
+
+fn announce_row(table: &Table, key: u64) {
+    for spilled in table.spilled.iter().rev() {
+        if let Ok(index) = position(spilled.keys(), key) {
+            return will_need(spilled.floats(index));
+        }
+    }
+    if let Some(file) = table.file_of(key)
+        && let Ok(index) = position(file.keys(), key)
+    {
+        will_need(file.bytes(index));
+        will_need(file.scale(index).map(std::slice::from_ref).unwrap_or_default());
+    }
+}
