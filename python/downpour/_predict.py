@@ -256,7 +256,8 @@ def load(path: str | os.PathLike[str]) -> Model:
     """Loads the model that `psctl export` or `Job.export` wrote to a directory or a bucket.
 
     Tables are memory-mapped, so processes on one machine share them. The export must not be changed
-    in place while it is loaded.
+    in place while it is loaded. If the tables do not fit in memory, each process caches up to
+    256 MiB of frequent rows, or a quarter of the bytes in `DOWNPOUR_ROW_MEMORY`.
 
     Raises:
         ModelError: The export is absent or damaged, or it cannot score raw columns.

@@ -64,7 +64,7 @@ def stages(path):
     return [len(stage["features"]) for stage in network(path)["ids"]["stages"]]
 
 
-def test_dependent_lookups_select_the_rows_of_the_live_model(job, tmp_path):
+def test_dependent_lookups_select_the_rows_of_the_live_model(job, tmp_path, monkeypatch):
     model = new_model(lambda self, ids: {name: case(self, ids) for name, case in DEPENDENT.items()})
     optimizer = job.optimizer(model)
     job.table("codes").write(np.arange(1, 30), np.arange(58).reshape(29, 2) * 7)
@@ -74,9 +74,12 @@ def test_dependent_lookups_select_the_rows_of_the_live_model(job, tmp_path):
     job.export(tmp_path / "model", ids[:7])
     assert len(stages(tmp_path / "model")) == 3
     exported = downpour.load(tmp_path / "model")
+    monkeypatch.setenv("DOWNPOUR_ROW_MEMORY", "0")
+    from_disk = downpour.load(tmp_path / "model")
     unseen = torch.tensor([[2**40, -5, 77]])
     for rows in (torch.cat([ids, unseen]), unseen):
         found = exported.predict(columns(rows))
+        np.testing.assert_equal(from_disk.predict(columns(rows)), found)
         for name, expected in model(rows).items():
             expected = expected.detach().flatten(1)
             np.testing.assert_allclose(found[name], expected, atol=1e-5, err_msg=name)

@@ -135,6 +135,27 @@ def test_threads_share_a_model(model):
             assert_logits(result, LOGITS)
 
 
+def test_forked_process_reads_rows_from_disk(model, monkeypatch):
+    code = """if True:
+        import os, sys, downpour
+        model = downpour.load(sys.argv[1])
+        model.predict({"user": ["ada"], "tags": [[]], "price": [0]})
+        if os.fork() == 0:
+            print(model.predict({"user": ["alan"], "tags": [["a"]], "price": [0]}), flush=True)
+            os._exit(0)
+        os.wait()
+    """
+    monkeypatch.setenv("DOWNPOUR_ROW_MEMORY", "0")
+    printed = subprocess.check_output([sys.executable, "-c", code, MODEL], text=True, timeout=60)
+    assert printed.strip() == str(model.predict({"user": ["alan"], "tags": [["a"]], "price": [0]}))
+
+
+def test_invalid_row_memory_is_refused_by_name(monkeypatch):
+    monkeypatch.setenv("DOWNPOUR_ROW_MEMORY", "plenty")
+    with pytest.raises(downpour.DownpourError, match=r"DOWNPOUR_ROW_MEMORY.*number of bytes"):
+        downpour.load(MODEL)
+
+
 def test_pickle_names_one_version(tmp_path):
     path = shutil.copytree(MODEL, tmp_path / "model")
     model = downpour.load(path)

@@ -1,5 +1,7 @@
 //! Tests of whole exports, made from the checkpoints of the [tiny job](crate::testing).
 
+mod fetch;
+
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};

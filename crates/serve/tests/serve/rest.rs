@@ -69,6 +69,39 @@ fn every_form_of_input_is_scored() {
 }
 
 #[test]
+fn rows_from_disk_reach_the_requests_that_wait_for_them() {
+    let server = Server::start("--row-memory=0 --batch-delay-ms=20");
+    let for_one_user = request(
+        2,
+        [input("user", "BYTES", json!(["ada"])), input("tags", "BYTES", json!(["a", "b"]))],
+    );
+    let cases: [(Value, &[f32]); 4] = [
+        (user("ada"), &[1.]),
+        (user("alan"), &[-1.]),
+        (user("new"), &[0.]),
+        (for_one_user, &[1.5, 1.25]),
+    ];
+    let invalid = request(1, [input("price", "BYTES", json!(["cheap"]))]);
+    // The rows are cold in the first round, and cached in the second.
+    for _ in 0..2 {
+        let mut culprit = Client::new(&server.address);
+        culprit.send_infer(&invalid);
+        let mut clients = Vec::new();
+        for (request, logits) in &cases {
+            let mut client = Client::new(&server.address);
+            client.send_infer(request);
+            clients.push((client, logits));
+        }
+        for (mut client, logits) in clients {
+            client.receive().assert_logits(logits);
+        }
+        culprit.receive().assert_error(400, &["price"]);
+    }
+    assert!(server.metric("fetch_seconds_count").unwrap() > 0.0);
+    assert_eq!(server.metric("queue_requests"), Some(0.0));
+}
+
+#[test]
 fn binary_tensors_are_read_and_written() {
     let server = Server::start("");
     let mut client = Client::new(&server.address);
