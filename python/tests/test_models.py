@@ -119,6 +119,10 @@ def test_model_trains_resumes_exports_and_serves(cluster, job, data, tmp_path, n
         resumed.export(tmp_path / "model")
     cluster.delete_job(name)
     torch.testing.assert_close(served(tmp_path, name), expected, atol=1e-5, rtol=1e-4)
+    # Some runtimes narrow 64-bit keys without an error.
+    network = json.loads((tmp_path / "model/features.json").read_text())["onnx"]
+    assert {entry["kind"] for entry in network["inputs"]} <= {"rows", "numbers", "lengths"}
+    assert "ids" not in network
 
     if "score" in expected:
         command = ["psctl", "recommend", "--model=model", f"--data={data}", "--user-id=user"]

@@ -125,6 +125,11 @@ pub enum Source {
         /// The features whose keys are concatenated for each sample.
         features: Vec<String>,
     },
+    /// The numbers of keys, as 64-bit integers. They also suit a runtime that narrows those.
+    Lengths {
+        /// The features, each of which gives one number for each sample.
+        features: Vec<String>,
+    },
     /// A tensor that cannot be computed from raw columns.
     Argument,
 }

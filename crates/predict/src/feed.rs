@@ -22,6 +22,7 @@ enum Plan {
     Rows(Vec<Lookup>),
     Numbers(Range<usize>),
     Keys(Vec<Slots>),
+    Lengths(Vec<usize>),
 }
 
 struct Lookup {
@@ -152,6 +153,9 @@ impl Feed {
                 let width = slots.iter().map(|(_, length)| length).sum();
                 return Ok((Plan::Keys(slots), width));
             }
+            Source::Lengths { features } => {
+                return Ok((Plan::Lengths(find(features)?), features.len()));
+            }
             Source::Rows { parts } => parts,
         };
         let is_used = |index: usize| {
@@ -238,6 +242,7 @@ impl Feed {
             Plan::Rows(lookups) => lookups.iter().all(|lookup| lookup.is_shared(features)),
             Plan::Numbers(range) => !numbers[range.clone()].contains(&false),
             Plan::Keys(slots) => slots.iter().all(|&(feature, _)| features[feature]),
+            Plan::Lengths(own) => own.iter().all(|&feature| features[feature]),
         };
         self.inputs.iter().map(is_shared).collect()
     }
@@ -329,6 +334,14 @@ impl Feed {
                         let padded = keys.chain(std::iter::repeat(PADDING_KEY)).take(length);
                         out.extend(padded.map(u64::cast_signed));
                     }
+                }
+                Values::Keys(out)
+            }
+            Plan::Lengths(features) => {
+                let mut out = Vec::with_capacity(count * width);
+                for (batch, row) in rows() {
+                    let lists = features.iter().map(|&feature| batch.features[feature].row(row));
+                    out.extend(lists.map(|keys| keys.len() as i64));
                 }
                 Values::Keys(out)
             }

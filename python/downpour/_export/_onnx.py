@@ -124,6 +124,11 @@ class _Batch(Batch):
         keys: Tensor = self._take(name, self._batch.ids(names), "keys", names)
         return keys
 
+    def lengths(self, name: str) -> Tensor:
+        given = self._batch.lengths(name)
+        lengths: Tensor = self._take(f"{self._prefix}lengths.{name}", given, "lengths", [name])
+        return lengths
+
     def bags(self, name: str) -> Bags:
         bags = self._batch.bags(name)
         if not len(bags.input):

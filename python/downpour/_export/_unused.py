@@ -94,7 +94,7 @@ def _spans(
         for feature in schema.features
     }
     for name in description.get("features", ()):
-        yield [name], slots[name]
+        yield [name], 1 if description["kind"] == "lengths" else slots[name]
     for part in description.get("parts", ()):
         names = part["features"] or []
         if part["pool"] == "none":

@@ -27,7 +27,7 @@ _Forward = Callable[..., Tensor | KeyedTensor]
 
 
 class _Read(NamedTuple):
-    """A call of one of the methods of `Batch` that return IDs."""
+    """A call of one of the methods of `Batch` that return IDs or their numbers."""
 
     method: str
     argument: str | tuple[str, ...] | None
@@ -78,6 +78,9 @@ class _RedirectedBatch(Batch):
     def ids(self, names: Sequence[str] | None = None) -> Tensor:
         read = _Read("ids", None if names is None else tuple(names))
         return cast(Tensor, self.supplier.read(self, read)[0])
+
+    def lengths(self, name: str) -> Tensor:
+        return cast(Tensor, self.supplier.read(self, _Read("lengths", name))[0])
 
     def bags(self, name: str) -> Bags:
         return Bags(*self.supplier.read(self, _Read("bags", name)))  # type: ignore[arg-type]

@@ -83,6 +83,8 @@ class Batch:
         tensor([1., 0., 0., 1.])
         >>> batch["item"].shape, batch.ids().shape, batch.numbers.shape
         (torch.Size([4]), torch.Size([4, 2]), torch.Size([4, 1]))
+        >>> batch.lengths("item")
+        tensor([1, 1, 1, 1])
     """
 
     def __init__(self, schema: Schema, columns: _native.Columns, number: int | None = None) -> None:
@@ -214,6 +216,17 @@ class Batch:
             if len(values) == count * len(self):
                 return values.view(count, len(self)).t()
         return torch.stack([self[name] for name in names or self.sparse.keys()], 1)
+
+    def lengths(self, name: str) -> Tensor:
+        """Returns the number of keys that each sample has for a feature, with shape `[batch]`.
+
+        Build masks from it. An export then gets no 64-bit keys, which some runtimes cut short.
+
+        Raises:
+            KeyError: There is no such feature.
+        """
+        _, _, lengths = self.locate(name)
+        return lengths
 
     def bags(self, name: str) -> Bags:
         """Returns a feature with any number of values per sample, for an `EmbeddingBag`."""

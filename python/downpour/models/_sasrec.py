@@ -99,12 +99,18 @@ class SASRec(nn.Module):
         queries: Tensor = self.norm(states)
         return queries
 
+    def _is_last(self, batch: Batch) -> Tensor:
+        """Marks the position of each history's newest item, or the first one if it is empty."""
+        # Comparing keys with PADDING would fail in a runtime that narrows them, such as OpenVINO.
+        last = (batch.lengths(self.history_feature) - 1).clamp(min=0)
+        return torch.arange(self.positions.shape[0], device=last.device) == last.unsqueeze(1)
+
     def forward(self, batch: Batch, with_positions: bool = False) -> dict[str, Tensor]:
         history = batch[self.history_feature]
         if self.training:
             self.item_set.observe(batch)
         queries = self._encode(history)
-        is_last = to_device(_is_last(history), queries.device)
+        is_last = to_device(self._is_last(batch), queries.device)
         user = (queries * is_last.to(queries).unsqueeze(2)).sum(1)
         vectors = {"user": user, "item": self.item_vectors(batch)}
         return vectors | {"positions": queries} if with_positions else vectors
@@ -120,7 +126,7 @@ class SASRec(nn.Module):
         history = batch[self.history_feature]
         item = batch[self.item_feature]
         shifted = F.pad(history[:, 1:], (0, 1), value=PADDING)
-        targets = torch.where(_is_last(history), item.unsqueeze(1), shifted)  # [batch, max_len]
+        targets = torch.where(self._is_last(batch), item.unsqueeze(1), shifted)  # [batch, max_len]
         # Scoring the negatives takes most of the time, so padding is left out.
         places = (targets != PADDING).flatten().nonzero()[:, 0]
         targets = targets.flatten()[places]
@@ -149,9 +155,3 @@ def _with_item(schema: Schema) -> Schema:
     item = {name: section[name] for name in ("dim", "raw", "salt") if name in section}
     item |= {"column": "item", "table": history.table, "last_of": history.name}
     return Schema(settings | {"key": [item, section]})
-
-
-def _is_last(history: Tensor) -> Tensor:
-    """Marks the position of each history's newest item, or the first one if it is empty."""
-    last = ((history != PADDING).sum(1, keepdim=True) - 1).clamp(min=0)
-    return torch.arange(history.shape[1], device=history.device) == last

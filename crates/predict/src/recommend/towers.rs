@@ -61,7 +61,9 @@ impl<'a> Towers<'a> {
                 onnx::Source::Rows { parts } => {
                     names.extend(parts.iter().flat_map(|part| part.features.iter().flatten()));
                 }
-                onnx::Source::Keys { features } => names.extend(features),
+                onnx::Source::Keys { features } | onnx::Source::Lengths { features } => {
+                    names.extend(features);
+                }
                 onnx::Source::Numbers { range } => {
                     let [start, end] = range.unwrap_or([0, usize::MAX]);
                     let numbers = schema.numbers().iter().take(end).skip(start);
