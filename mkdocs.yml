@@ -93,6 +93,7 @@ nav:
       - Predict: guides/predict.md
       - Serve a model: guides/serving.md
       - Recommend items: guides/recommend.md
+      - Search in a vector database: guides/vector-database.md
       - Detect drift: guides/drift.md
       - From Spark to serving: guides/end-to-end.md
   - Operations:

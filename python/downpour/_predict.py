@@ -119,7 +119,9 @@ class Model:
             frame: A pandas or Polars `DataFrame`, an Arrow `Table` or `RecordBatch`, or a
                 dictionary of lists or arrays. It has the raw columns, as in the training data.
                 Other columns are ignored. None, NaN and NA are missing values.
-            outputs: The names of the outputs to return. Default: all that are not optional.
+            outputs: The names of the outputs to return. Default: all that are not optional. A
+                retriever's vector `user` or `item` alone needs only the columns of its side. Both
+                are the vectors that `Recommender` uses.
 
         Returns:
             A frame of the same kind with one float32 column per output, and with the index of a
@@ -137,7 +139,7 @@ class Model:
             raise UsageError(f"the model has no output {name!r}; it has {', '.join(names)}")
         indices = [names.index(name) for name in wanted]
         columns = {}
-        flat = self.native.predict(self._stream(frame), indices)
+        flat = self.native.predict(self._stream(frame, indices), indices)
         for index, values in zip(indices, flat, strict=True):
             name, width, _ = self.outputs[index]
             columns[name] = values if width == 1 else values.reshape(-1, width)
@@ -154,13 +156,13 @@ class Model:
         report: DriftReport = json.loads(self.native.drift(self._stream(frame)))
         return report
 
-    def _stream(self, frame: object) -> object:
+    def _stream(self, frame: object, outputs: Sequence[int] = ()) -> object:
         present = _frames.column_names(frame, "frame")
         names = []
-        for column in self.inputs:
-            spellings = [column.name, *self._aliases.get(column.name, ())]
+        for column in self.native.columns_for(outputs):
+            spellings = [column, *self._aliases.get(column, ())]
             found = [name for name in spellings if _frames.parent(name, present) is not None]
-            names += found or [column.name]
+            names += found or [column]
         return _frames.select(frame, names).__arrow_c_stream__()
 
     def __reduce__(self) -> tuple[Callable[[str, str], "Model"], tuple[str, str]]:

@@ -52,6 +52,12 @@ impl Model {
         inputs.collect()
     }
 
+    /// Returns the columns that the outputs with these indices need.
+    fn columns_for(&self, outputs: Vec<usize>) -> Vec<&str> {
+        let columns = self.predictor.columns_for(self.predictor.selection(&outputs));
+        columns.map(|column| column.name.as_str()).collect()
+    }
+
     fn aliases(&self) -> BTreeMap<String, Vec<String>> {
         self.predictor.schema().spec().file.aliases.clone()
     }
@@ -97,20 +103,16 @@ impl Model {
         };
         let mut values = vec![Vec::new(); outputs.len()];
         let mut first_row = 1;
+        let selection = self.predictor.selection(outputs);
         for batch in RecordBatchStreamReader::try_new(take(stream)?).map_err(unreadable)? {
             let batch = batch.map_err(unreadable)?;
-            let chunks = self.predictor.encode_chunks(&batch, first_row);
+            let chunks = self.predictor.encode_chunks(selection, &batch, first_row);
             let mut chunks = chunks.map_err(|error| to_exception(py, &error))?;
             first_row += batch.num_rows() as u64;
             while let Some(encoded) = py.detach(|| chunks.next()) {
                 py.check_signals()?;
-                let scored = py.detach(|| {
-                    let encoded = encoded?;
-                    match tally.as_deref_mut() {
-                        Some(tally) => self.predictor.run_and_count(&[&encoded], tally),
-                        None => self.predictor.run(&[&encoded]),
-                    }
-                });
+                let scored =
+                    py.detach(|| self.predictor.run_for(selection, encoded?, tally.as_deref_mut()));
                 let scored = scored.map_err(|error| to_exception(py, &error))?;
                 for (all, &output) in values.iter_mut().zip(outputs) {
                     all.extend(&scored.values[output]);

@@ -75,6 +75,14 @@ async def with_kserve():
         scores = response.outputs[0].as_numpy().tolist()
         results[f"kserve gRPC {binary=}"] = response.model_version, scores
     await rest.close()
+    # Version 1 of the protocol is the client's default.
+    rest = kserve.InferenceRESTClient(kserve.RESTConfig(verify=verify))
+    assert await rest.is_model_ready(url, model)
+    rows = zip(*(values.tolist() for values in columns.values()), strict=True)
+    instances = [dict(zip(columns, row, strict=True)) for row in rows]
+    response = await rest.infer(url, {"instances": instances}, model)
+    results["kserve V1"] = response["model_version"], response["predictions"]
+    await rest.close()
     await grpc.close()
 
 

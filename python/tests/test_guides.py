@@ -28,6 +28,7 @@ CHECKED = {
     "guides/python-sdk.md",
     "guides/recommend.md",
     "guides/trainers.md",
+    "guides/vector-database.md",
 }
 #: These pages run only in the full tier, by prefix.
 SLOW = (

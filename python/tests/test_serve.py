@@ -189,7 +189,7 @@ def test_real_clients_get_the_scores_of_training(
             results |= json.loads(output)
     checkpoint = json.loads((tmp_path / "export/features.json").read_text())["checkpoint"]
     expected = training.scores()
-    assert len(results) == 7
+    assert len(results) == 8
     for client, (version, scores) in results.items():
         assert version == checkpoint, client
         assert np.ravel(scores) == pytest.approx(expected, abs=1e-5), client

@@ -49,7 +49,7 @@ pub use export::Interruptible;
 pub use fetch::{RowSource, TableKeys, TableRows};
 pub use follow::Follower;
 pub use onnx::{Graph, Output, probe};
-pub use predictor::{Predictions, Predictor, Ready};
+pub use predictor::{Predictions, Predictor, Ready, Selection};
 pub use scratch::Scratch;
 pub use table::set_row_memory;
 

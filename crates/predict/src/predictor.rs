@@ -1,4 +1,5 @@
 mod candidates;
+mod selection;
 mod split;
 
 use std::borrow::Cow;
@@ -15,6 +16,7 @@ use downpour_features::{Chunk, Encoded, Encoder, Number, Schema, Split};
 use downpour_model::export::{Damage, Export, Features, columns};
 use downpour_model::signature::Signature;
 
+pub use self::selection::Selection;
 use crate::drift::empty_profile;
 use crate::export::PROFILE_FILE;
 use crate::feed::{Feed, Fetched};
@@ -56,6 +58,7 @@ enum Work<'a> {
     /// The batches have the features that the model computes.
     Batches(Vec<Cow<'a, Encoded>>),
     Candidates(Box<candidates::Candidates>),
+    Selected(Box<selection::Selected<'a>>),
 }
 
 impl std::fmt::Debug for Ready<'_> {
@@ -72,6 +75,7 @@ impl Ready<'_> {
     pub fn run(self, tally: Option<&mut Tally>) -> Result<Predictions> {
         match self.work {
             Work::Batches(batches) => self.model.score(&batches, self.fetched, tally),
+            Work::Selected(selected) => selected.run(tally),
             Work::Candidates(candidates) => {
                 self.model.score_candidates(&candidates, &self.fetched.rows, tally)
             }
@@ -275,29 +279,34 @@ impl Predictor {
     pub fn encode(&self, batch: &RecordBatch) -> Result<Encoded> {
         let is_nested = self.columns().iter().any(|column| column.name.contains('.'));
         let is_plain = !is_nested && self.schema().spec().file.aliases.is_empty();
-        self.encode_from(if is_plain { batch.clone() } else { self.select(batch)? }, 1)
+        self.encode_from(
+            if is_plain { batch.clone() } else { self.select(Selection::default(), batch)? },
+            1,
+        )
     }
 
     /// Encodes a batch of any size in chunks of 1,024 rows. Errors count rows from `first_row`.
     ///
     /// # Errors
-    /// Fails if a column is absent. A chunk fails if it has an invalid value.
+    /// Fails if a column of `selection` is absent. A chunk fails if it has an invalid value.
     pub fn encode_chunks(
         &self,
+        selection: Selection,
         batch: &RecordBatch,
         first_row: u64,
     ) -> Result<impl Iterator<Item = Result<Encoded>> + use<'_>> {
         let rows = batch.num_rows();
-        let batch = self.select(batch)?;
+        let batch = self.select(selection, batch)?;
         Ok((0..rows).step_by(CHUNK_ROWS).map(move |start| {
             let chunk = compact(&batch, start..rows.min(start + CHUNK_ROWS));
             let chunk = chunk.map_err(|error| Error::model(SOURCE, error))?;
-            self.encode_from(chunk, first_row + start as u64)
+            let chunk = Chunk::new(chunk, first_row + start as u64);
+            self.encode_for(selection, &self.shared.split, &chunk)
         }))
     }
 
-    fn select(&self, batch: &RecordBatch) -> Result<RecordBatch> {
-        let names = Vec::from_iter(self.columns().iter().map(|column| column.name.as_str()));
+    fn select(&self, selection: Selection, batch: &RecordBatch) -> Result<RecordBatch> {
+        let names = Vec::from_iter(self.columns_for(selection).map(|column| column.name.as_str()));
         Ok(select_inputs(SOURCE, self.schema(), batch, &names)?)
     }
 
@@ -542,8 +551,9 @@ impl Predictor {
     pub fn predict(&self, batch: &RecordBatch) -> Result<Predictions> {
         let rows = batch.num_rows();
         let mut values = vec![Vec::new(); self.outputs().len()];
-        for chunk in self.encode_chunks(batch, 1)? {
-            let scored = self.run(&[&chunk?])?;
+        let selection = self.selection(&Vec::from_iter(0..values.len()));
+        for chunk in self.encode_chunks(selection, batch, 1)? {
+            let scored = self.run_for(selection, chunk?, None)?;
             values.iter_mut().zip(scored.values).for_each(|(all, new)| all.extend(new));
         }
         Ok(Predictions { rows, values })

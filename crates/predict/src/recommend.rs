@@ -38,6 +38,7 @@ pub use self::index::Index;
 use self::index::{POPULARITY, by_popularity};
 use self::known::Survey;
 pub use self::known::UnseenKeys;
+pub(crate) use self::known::skippable_histories;
 pub use self::request::{Fallback, Item, Request, Response};
 use self::search::{BLOCK_ITEMS, Block, Eligible, Hit, Query};
 pub use self::tiles::TiledSearch;

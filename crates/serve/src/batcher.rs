@@ -57,7 +57,7 @@ impl Job {
         if !predictor.needs_fetch() {
             return false;
         }
-        if !self.inputs.is_for_one_user() {
+        if !self.inputs.is_scored_alone() {
             // An invalid request fails again when it is scored, which reports the error.
             let encoded = catch_unwind(AssertUnwindSafe(|| encode(&[&self.inputs])));
             self.encoded = encoded.ok().and_then(Result::ok);
@@ -189,8 +189,8 @@ impl Scorer {
         let can_join = |a: &Job, b: &Job| {
             Arc::ptr_eq(&a.inputs.model, &b.inputs.model)
                 && a.encoded.is_some() == b.encoded.is_some()
-                && !a.inputs.is_for_one_user()
-                && !b.inputs.is_for_one_user()
+                && !a.inputs.is_scored_alone()
+                && !b.inputs.is_scored_alone()
         };
         let lengths = Vec::from_iter(jobs.chunk_by(can_join).map(<[Job]>::len));
         let mut jobs = jobs.into_iter();
@@ -246,9 +246,9 @@ impl Scorer {
                 self.server.metrics.fetch_latency.observe(start.elapsed().as_secs_f64());
             }
         };
-        if first.is_for_one_user() {
+        if first.is_scored_alone() {
             let columns = arrow::columns(&[first]).map_err(Error::internal)?;
-            let ready = predictor.fetch_for_user(&columns).await?;
+            let ready = predictor.fetch_columns(first.selection, &columns).await?;
             record_fetch();
             let mut counted = predictor.tally();
             let predictions = ready.run(Some(&mut counted))?;

@@ -6,6 +6,7 @@ use std::future::{Ready, ready};
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
+use downpour_predict::Selection;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::combinators::WithTrailers;
@@ -148,7 +149,8 @@ async fn infer(batcher: &Batcher, body: Incoming, call: &Call) -> Result<Reply> 
     if outputs.is_empty() {
         outputs.extend(model.default_outputs());
     }
-    let inputs = inputs(&model, &request, server.config.request_rows_max)?;
+    let selection = model.predictor.selection(&outputs);
+    let inputs = inputs(&model, &request, selection, server.config.request_rows_max)?;
     let rows = inputs.rows as i64;
     let is_raw = !request.raw_input_contents.is_empty();
     call.span.int("rows", rows);
@@ -177,7 +179,12 @@ async fn infer(batcher: &Batcher, body: Incoming, call: &Call) -> Result<Reply> 
     Ok(reply(&response))
 }
 
-fn inputs(model: &Arc<Model>, request: &ModelInferRequest, rows_max: usize) -> Result<Inputs> {
+fn inputs(
+    model: &Arc<Model>,
+    request: &ModelInferRequest,
+    selection: Selection,
+    rows_max: usize,
+) -> Result<Inputs> {
     let mut raw = request.raw_input_contents.iter();
     let mut builder = Builder::new(model.clone(), raw.clone().map(Bytes::len).sum());
     for tensor in &request.inputs {
@@ -199,7 +206,7 @@ fn inputs(model: &Arc<Model>, request: &ModelInferRequest, rows_max: usize) -> R
         add().map_err(|error| error.in_input(&tensor.name))?;
     }
     match raw.len() {
-        0 => builder.finish(rows_max),
+        0 => builder.finish(selection, rows_max),
         extra => Err(Error::invalid(format!("{extra} raw_input_contents belong to no input"))),
     }
 }

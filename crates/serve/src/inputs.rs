@@ -5,14 +5,16 @@
 
 pub(crate) mod arrow;
 mod datatype;
+mod rows;
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use downpour_predict::ColumnKind;
+use downpour_predict::{ColumnKind, Selection};
 use http::StatusCode;
 
 pub(crate) use self::datatype::{Datatype, Element};
+pub(crate) use self::rows::Rows;
 use crate::error::{Error, Result, quote};
 use crate::json::{Parser, Scalar};
 use crate::model::{LENGTHS, Model, Role, WEIGHTS};
@@ -88,6 +90,7 @@ struct Column {
 pub(crate) struct Inputs {
     pub(crate) model: Arc<Model>,
     pub(crate) rows: usize,
+    pub(crate) selection: Selection,
     /// One for each column of the model.
     columns: Vec<Column>,
     elements: Vec<Element>,
@@ -100,9 +103,10 @@ impl Inputs {
         size_of_val(&*self.elements) + size_of_val(&*self.offsets) + self.text.len()
     }
 
-    /// Returns true if an input has one row that applies to several.
-    pub(crate) fn is_for_one_user(&self) -> bool {
-        self.columns.iter().any(|column| column.values.rows < self.rows)
+    /// Returns true if an input has one row that applies to several, or the request is for vectors.
+    pub(crate) fn is_scored_alone(&self) -> bool {
+        self.selection != Selection::default()
+            || self.columns.iter().any(|column| column.values.rows < self.rows)
     }
 
     /// Returns the positions of the elements in a row of `tensor`.
@@ -134,6 +138,7 @@ impl Builder {
         let inputs = Inputs {
             model,
             rows: 0,
+            selection: Selection::default(),
             columns: Vec::with_capacity(count),
             elements: Vec::with_capacity(bytes / 32),
             offsets: Vec::new(),
@@ -224,15 +229,21 @@ impl Builder {
 
     #[inline]
     fn json_element(&mut self, parser: &mut Parser) -> Result<()> {
-        self.inputs.elements.push(match parser.scalar()? {
+        let element = self.json_scalar(parser)?;
+        self.inputs.elements.push(element);
+        Ok(())
+    }
+
+    #[inline]
+    fn json_scalar(&mut self, parser: &mut Parser) -> Result<Element> {
+        Ok(match parser.scalar()? {
             Scalar::Null => Element::Null,
             Scalar::Bool(x) => Element::Bool(x),
             Scalar::Int(x) => Element::Int(x),
             Scalar::Unsigned(x) => Element::Unsigned(x),
             Scalar::Float(x) => Element::Float(x),
             Scalar::Text(x) => datatype::append_text(&mut self.inputs.text, x.as_bytes()),
-        });
-        Ok(())
+        })
     }
 
     /// Reads elements that are each the JSON text of a row, as MLServer's client sends lists.
@@ -265,20 +276,7 @@ impl Builder {
         mut data: Data,
     ) -> Result<()> {
         let Some(&(column, role)) = self.inputs.model.inputs.get(name) else {
-            // Ignoring misspelled weights would change the scores.
-            let model = &self.inputs.model;
-            if let Some((column, suffix)) = name.rsplit_once("__")
-                && (suffix.starts_with("weight") || suffix.starts_with("length"))
-                && model.inputs.contains_key(column)
-            {
-                return Err(Error::invalid(format!(
-                    "expected {column}{LENGTHS} or {column}{WEIGHTS}"
-                )));
-            }
-            if self.unused.len() < 5 {
-                self.unused.push(quote(name));
-            }
-            return Ok(());
+            return self.ignore(name);
         };
         match content_type {
             "pd_json" => {
@@ -305,6 +303,21 @@ impl Builder {
             None => Ok(()),
             Some(_) => Err(Error::invalid("the request has two inputs of this name")),
         }
+    }
+
+    /// Notes an input that the model does not use.
+    fn ignore(&mut self, name: &str) -> Result<()> {
+        // Ignoring misspelled weights would change the scores.
+        if let Some((column, suffix)) = name.rsplit_once("__")
+            && (suffix.starts_with("weight") || suffix.starts_with("length"))
+            && self.inputs.model.inputs.contains_key(column)
+        {
+            return Err(Error::invalid(format!("expected {column}{LENGTHS} or {column}{WEIGHTS}")));
+        }
+        if self.unused.len() < 5 {
+            self.unused.push(quote(name));
+        }
+        Ok(())
     }
 
     /// Checks `shape` against the data, and returns the number of rows and their layout.
@@ -341,11 +354,21 @@ impl Builder {
         }
     }
 
-    /// Checks the inputs against each other and against the model.
-    pub(crate) fn finish(self, rows_max: usize) -> Result<Inputs> {
-        let Self { mut inputs, tensors, unused } = self;
+    /// Checks the inputs against each other and against the columns that `selection` needs.
+    pub(crate) fn finish(self, selection: Selection, rows_max: usize) -> Result<Inputs> {
+        let Self { mut inputs, mut tensors, unused } = self;
+        inputs.selection = selection;
         let model = inputs.model.clone();
         let columns = model.predictor.columns();
+        for (column, roles) in columns.iter().zip(&mut tensors) {
+            if roles[Role::Values as usize].is_none()
+                && !selection.needs(&model.predictor, &column.name)
+            {
+                let layout = Layout::Fixed(0);
+                let missing = Tensor { datatype: Datatype::Bytes, elements: 0..0, rows: 1, layout };
+                *roles = [Some(missing), None, None];
+            }
+        }
         let absent =
             columns.iter().zip(&tensors).filter(|input| input.1[Role::Values as usize].is_none());
         let absent = Vec::from_iter(absent.map(|input| quote(&input.0.name)));

@@ -90,6 +90,18 @@ impl<'a> Parser<'a> {
         &mut self,
         mut field: impl FnMut(&mut Self, &str) -> Result<()>,
     ) -> Result<()> {
+        self.object_with_nulls(|parser, key| match parser.peek() {
+            Some(b'n') => parser.scalar().map(drop),
+            _ => field(parser, key),
+        })
+    }
+
+    /// Reads an object. `field` must read the value of a key, which may be null.
+    #[inline]
+    pub(crate) fn object_with_nulls(
+        &mut self,
+        mut field: impl FnMut(&mut Self, &str) -> Result<()>,
+    ) -> Result<()> {
         self.expect(b'{', "an object")?;
         if self.eat(b'}') {
             return Ok(());
@@ -97,10 +109,7 @@ impl<'a> Parser<'a> {
         loop {
             let key = self.string()?;
             self.expect(b':', "':'")?;
-            match self.peek() {
-                Some(b'n') => drop(self.scalar()?),
-                _ => field(self, &key)?,
-            }
+            field(self, &key)?;
             if !self.eat(b',') {
                 return self.expect(b'}', "',' or '}'");
             }

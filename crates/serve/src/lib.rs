@@ -1,4 +1,5 @@
-//! `downpour-serve`, which serves an exported model over the Open Inference Protocol (KServe V2).
+//! `downpour-serve`, which serves an exported model over the Open Inference Protocol (KServe V2),
+//! and over the REST API of TensorFlow Serving and KServe V1.
 //!
 //! `listener` assigns each connection to one of the scoring threads, which has its own runtime and
 //! its own `batcher`. A request never leaves that thread, because a hand-off would cost as much as

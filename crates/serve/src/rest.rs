@@ -1,5 +1,7 @@
 //! The HTTP form of the protocol, with JSON and binary tensors.
 
+mod v1;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -25,8 +27,11 @@ use crate::transport::{self, Call, MODEL_VERSION, Reply, error_reply, json_reply
 const JSON_LENGTH: HeaderName = HeaderName::from_static("inference-header-content-length");
 
 pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Reply {
+    if head.uri.path().starts_with("/v1/") {
+        return v1::handle(batcher, &head, body).await;
+    }
     let server = &batcher.server;
-    let route = ModelRoute::parse(head.uri.path());
+    let route = ModelRoute::parse("/v2/models/", head.uri.path());
     if let Some(route) =
         route.as_ref().filter(|route| route.action == "infer" && head.method == Method::POST)
     {
@@ -49,7 +54,7 @@ pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Re
     describe(server, &head, route).await.unwrap_or_else(|error| error_reply(&error))
 }
 
-/// The parts of `/v2/models/NAME[/versions/VERSION][/ACTION]`.
+/// The parts of `NAME[/versions/VERSION][/ACTION]`, which follow a prefix such as `/v2/models/`.
 struct ModelRoute<'a> {
     name: Cow<'a, str>,
     version: Cow<'a, str>,
@@ -57,14 +62,29 @@ struct ModelRoute<'a> {
 }
 
 impl<'a> ModelRoute<'a> {
-    fn parse(path: &'a str) -> Option<Self> {
+    fn parse(prefix: &str, path: &'a str) -> Option<Self> {
         let segment = |path: &'a str| path.split_once('/').unwrap_or((path, ""));
-        let (name, rest) = segment(path.strip_prefix("/v2/models/")?);
+        let (name, rest) = segment(path.strip_prefix(prefix)?);
         let (version, action) = rest.strip_prefix("versions/").map_or(("", rest), segment);
         let [name, version] =
             [name, version].map(|segment| percent_decode_str(segment).decode_utf8_lossy());
         Some(Self { name, version, action })
     }
+}
+
+fn not_allowed(method: &'static str) -> Reply {
+    let error = Error::new(StatusCode::METHOD_NOT_ALLOWED, format!("this route needs {method}"));
+    let mut response = error_reply(&error);
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(method));
+    response
+}
+
+fn require_uncompressed(head: &Parts) -> Result<()> {
+    if head.headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+        let message = "compressed requests are not supported; turn off the client's compression";
+        return Err(Error::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+    }
+    Ok(())
 }
 
 /// Serves the routes that take no body.
@@ -77,13 +97,6 @@ async fn describe(
     let readiness = |ready, body| match ready {
         true => ok(body),
         false => json_reply(StatusCode::SERVICE_UNAVAILABLE, &body),
-    };
-    let not_allowed = |method: &'static str| {
-        let error =
-            Error::new(StatusCode::METHOD_NOT_ALLOWED, format!("this route needs {method}"));
-        let mut response = error_reply(&error);
-        response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(method));
-        response
     };
     let path = head.uri.path().trim_end_matches('/');
     let response = match (path, route) {
@@ -136,12 +149,6 @@ async fn describe(
             body["alerts"] = report.alerts().into();
             body["model_version"] = model.version().into();
             ok(body)
-        }
-        _ if path.starts_with("/v1/") => {
-            return Err(Error::not_found(
-                "this server has only version 2 of the protocol: POST to /v2/models/NAME/infer, or \
-                 set protocol=\"v2\" in the RESTConfig of the kserve client",
-            ));
         }
         _ => {
             return Err(Error::not_found(format!(
@@ -199,10 +206,7 @@ fn decode(
     body: &[u8],
     rows_max: usize,
 ) -> Result<(Inputs, Wanted)> {
-    if head.headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
-        let message = "compressed requests are not supported; turn off the client's compression";
-        return Err(Error::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
-    }
+    require_uncompressed(head)?;
     let split = |length: &HeaderValue| body.split_at_checked(length.to_str().ok()?.parse().ok()?);
     let parts = head.headers.get(JSON_LENGTH).map_or(Some((body, &[][..])), split);
     let (text, mut binary) = parts.ok_or_else(|| {
@@ -250,7 +254,8 @@ fn decode(
     if wanted.outputs.is_empty() {
         wanted.outputs.extend(model.default_outputs().map(|output| (output, None)));
     }
-    Ok((builder.finish(rows_max)?, wanted))
+    let outputs = Vec::from_iter(wanted.outputs.iter().map(|output| output.0));
+    Ok((builder.finish(model.predictor.selection(&outputs), rows_max)?, wanted))
 }
 
 /// Reads an object of parameters, and returns the boolean `name` if it has one.

@@ -20,8 +20,9 @@ fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, seed: u32| {
 });
 
 const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/tests/releases/0.1");
-const ROUTES: [&str; 2] = ["infer", "recommend"];
-const SEEDS: [&str; 5] = [
+const ROUTES: [&str; 3] =
+    ["/v2/models/release/infer", "/v2/models/release/recommend", "/v1/models/release:predict"];
+const SEEDS: [&str; 6] = [
     r#"0{"id":"a","inputs":[{"name":"user","datatype":"INT64","shape":[1],"data":[7]},
         {"name":"item","datatype":"BYTES","shape":[2,1],"data":[["tea"],[null]]},
         {"name":"price","datatype":"FP32","shape":[2],"data":[1.5,NaN]}],
@@ -39,6 +40,8 @@ const SEEDS: [&str; 5] = [
     r#"1{"user":{"user":7},"k":2,"filter":"price < 40","exclude":["tea"],"attributes":["price"]}"#,
     r#"1[{"user":{"user":[null]},"candidates":["cocoa",3],"ranker":"release","retrieve":20,
         "output":"click"},{"user":{"user":1}}]"#,
+    r#"2{"signature_name":"click","instances":[{"user":7,"item":["tea"],"price":1.5,"x":{"y":1}},
+        {"user":null,"item":{"cocoa":0.5},"price":NaN}]}"#,
 ];
 
 fn start() -> SocketAddr {
@@ -69,7 +72,7 @@ fn post(address: SocketAddr, data: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut parts = body.splitn(2, |byte| *byte == 0);
     let [json, binary] = [(); 2].map(|()| parts.next().unwrap_or_default());
     let head = format!(
-        "POST /v2/models/release/{route} HTTP/1.1\r\nhost: fuzz\r\nconnection: close\r\n\
+        "POST {route} HTTP/1.1\r\nhost: fuzz\r\nconnection: close\r\n\
          content-length: {}\r\ninference-header-content-length: {}\r\n\r\n",
         json.len() + binary.len(),
         json.len()

@@ -134,16 +134,8 @@ impl Predictor {
         if rows == 0 {
             return Ok(None);
         }
+        check_repetition(columns, rows)?;
         let users = columns.iter().filter(|(_, array)| array.len() == 1);
-        let bytes: usize = users.clone().map(|(_, array)| row_bytes(array)).sum();
-        if bytes.saturating_mul(rows - 1) > REPEATED_BYTES_MAX {
-            let problem = format!(
-                "it exceeds {} MiB when its one row is repeated for {rows} items; shorten it, or \
-                 score fewer items",
-                REPEATED_BYTES_MAX >> 20
-            );
-            return Err(Error::Request { field: "user".into(), problem });
-        }
         let users = Vec::from_iter(users.map(|(field, _)| field.name().as_str()));
         self.encode_candidates(columns, &users, rows).map(Some)
     }
@@ -288,6 +280,21 @@ impl Predictor {
         self.shared.damage.check()?;
         Ok(values)
     }
+}
+
+/// Fails if the columns with one row become too large when they are repeated for all `rows`.
+pub(super) fn check_repetition(columns: &[(Field, ArrayRef)], rows: usize) -> Result<()> {
+    let users = columns.iter().filter(|(_, array)| array.len() == 1);
+    let bytes: usize = users.map(|(_, array)| row_bytes(array)).sum();
+    if bytes.saturating_mul(rows.saturating_sub(1)) > REPEATED_BYTES_MAX {
+        let problem = format!(
+            "it exceeds {} MiB when its one row is repeated for {rows} items; shorten it, or score \
+             fewer items",
+            REPEATED_BYTES_MAX >> 20
+        );
+        return Err(Error::Request { field: "user".into(), problem });
+    }
+    Ok(())
 }
 
 /// Estimates the memory that each repetition of a column with one row needs.

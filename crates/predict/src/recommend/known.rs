@@ -175,12 +175,19 @@ pub(super) fn histories(model: &Predictor) -> Vec<(usize, &Feature)> {
     sharing
 }
 
+/// Returns the table of the items, and the features from which unknown items are removed.
+pub(crate) fn skippable_histories(model: &Predictor) -> Option<(usize, Vec<usize>)> {
+    // A model that computes IDs may need its lists at their full length.
+    let set = ItemSet::of(model).filter(|_| model.ids.is_none())?;
+    let table = model.tables.iter().position(|table| table.name == set.embeddings.name)?;
+    Some((table, histories(model).into_iter().map(|(index, _)| index).collect()))
+}
+
 /// Removes the items without a row from the histories of `users`, where they would be noise.
 pub(super) fn skip_unknown_items(model: &Predictor, users: &mut Encoded) {
-    // A model that computes IDs may need its lists at their full length.
-    let Some(set) = ItemSet::of(model).filter(|_| model.ids.is_none()) else { return };
-    for (index, _) in histories(model) {
-        users.features[index].retain(|key| set.embeddings.contains(key));
+    let Some((table, features)) = skippable_histories(model) else { return };
+    for index in features {
+        users.features[index].retain(|key| model.tables[table].contains(key));
     }
 }
 

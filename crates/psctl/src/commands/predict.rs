@@ -9,8 +9,8 @@ use std::time::Instant;
 use anyhow::{Context as _, anyhow, bail};
 use arrow_array::{ArrayRef, FixedSizeListArray, Float32Array};
 use arrow_schema::{DataType, Field};
-use downpour_data::{Rows, Unlabeled, encode_from_file};
-use downpour_features::{Encoder, FileSpec};
+use downpour_data::{Rows, Unlabeled};
+use downpour_features::FileSpec;
 use downpour_predict::{Drift, Output, Predictor, Report, Tally};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -180,7 +180,9 @@ impl Args {
                            has none; export the model again with --data";
             bail!(Exit::Usage(problem.into()));
         }
-        let inputs = Vec::from_iter(model.schema().columns());
+        let selection = model.selection(&outputs);
+        let mut inputs = Vec::from_iter(model.schema().columns());
+        inputs.retain(|column| selection.needs(&model, column));
         let keep = distinct(&self.keep);
         let file = self.common.file_spec(&model)?;
         let data =
@@ -202,7 +204,7 @@ impl Args {
         let mut sink = Sink::new(destination, fields)?;
         let tally = score(&model, &data, &outputs, self.common.threads(), &mut sink, format)?;
         sink.publish()?;
-        let report = model.report(&tally);
+        let report = model.report_for(selection, &tally);
         Ok(Summary {
             job: model.job().into(),
             version: model.version().into(),
@@ -257,11 +259,11 @@ fn score(
     sink: &mut Sink,
     format: Format,
 ) -> anyhow::Result<Tally> {
-    let encoder = Encoder::new(model.schema().clone());
+    let selection = model.selection(outputs);
     let score_chunk = |rows: downpour_features::Result<Rows>, tally: &mut Tally| {
         let Rows { split, chunk, kept: mut columns } = rows?;
-        let encoded = encode_from_file(&encoder, &split, &chunk)?;
-        let mut values = model.run_and_count(&[&encoded], tally)?.values;
+        let encoded = model.encode_for(selection, &split, &chunk)?;
+        let mut values = model.run_for(selection, encoded, Some(tally))?.values;
         for &at in outputs {
             columns.push(array(&model.outputs()[at], std::mem::take(&mut values[at]))?);
         }

@@ -4,4 +4,5 @@ mod follow;
 mod grpc;
 mod lifecycle;
 mod rest;
+mod rows;
 mod support;

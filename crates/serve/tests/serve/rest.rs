@@ -162,7 +162,7 @@ fn routes_describe_the_model_and_its_version() {
 
     post("/v2/models/tiny/versions/1/infer").assert_error(404, &[version]);
     post("/v2/models/other/infer").assert_error(404, &["other", "tiny"]);
-    post("/v1/models/tiny:predict").assert_error(404, &["protocol=\"v2\""]);
+    post("/v1/models/tiny:predict").assert_error(400, &["protocol=\"v2\""]);
     post("/rollback").assert_error(404, &[]);
     server.get(INFER).assert_error(405, &["POST"]);
     assert_eq!(server.metric(r#"requests_total{protocol="http",status="404"}"#), Some(2.0));

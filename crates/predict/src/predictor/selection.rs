@@ -1,0 +1,238 @@
+//! Computes a retrieval model's vectors as recommendations do: each from the columns of its own
+//! side, and the user's without the unknown items of a history.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
+use arrow_schema::{DataType, Field, Schema};
+use downpour_data::encode_from_file;
+use downpour_features::pool::PADDING_KEY;
+use downpour_features::{Chunk, Encoded, Split};
+use downpour_model::signature::Side;
+
+use super::candidates::check_repetition;
+use super::{Predictions, Predictor, Ready, SOURCE, Work};
+use crate::fetch::{FetchedRows, block_on};
+use crate::recommend::skippable_histories;
+use crate::sides::vector_outputs;
+use crate::table::Row;
+use crate::{Column, Error, Report, Result, Tally};
+
+/// What the outputs that a caller wants need from a run. The default suits any scores.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Selection {
+    /// The side on which none of the outputs depends.
+    left_out: Option<Side>,
+    /// The index of the output `user`, if it is wanted.
+    user: Option<usize>,
+}
+
+impl Selection {
+    /// Returns true if only one vector is wanted. A run's other outputs are then meaningless.
+    #[must_use]
+    pub fn is_one_sided(self) -> bool {
+        self.left_out.is_some()
+    }
+
+    /// Returns true if the outputs may depend on this column of `model`.
+    #[must_use]
+    pub fn needs(self, model: &Predictor, column: &str) -> bool {
+        self.left_out.is_none_or(|side| model.signature().sides.get(column) != Some(&side))
+    }
+}
+
+/// The runs for one [`Selection`].
+pub(super) struct Selected<'a> {
+    all: Ready<'a>,
+    /// The index of the output `user`, and the rows without unknown items, if they had any.
+    user: Option<(usize, Ready<'a>)>,
+    is_counted: bool,
+}
+
+impl Selected<'_> {
+    pub(super) fn run(self, tally: Option<&mut Tally>) -> Result<Predictions> {
+        let Self { all, user, is_counted } = self;
+        // This run comes first, because an error must leave the tally unchanged.
+        let vectors = match user {
+            Some((output, rows)) => Some((output, rows.run(None)?.values.swap_remove(output))),
+            None => None,
+        };
+        let mut predictions = all.run(tally.filter(|_| is_counted))?;
+        if let Some((output, vectors)) = vectors {
+            predictions.values[output] = vectors;
+        }
+        Ok(predictions)
+    }
+}
+
+impl Predictor {
+    /// Returns what the [outputs](Predictor::outputs) with these indices need.
+    #[must_use]
+    pub fn selection(&self, outputs: &[usize]) -> Selection {
+        let Some([user, item]) = vector_outputs(self) else { return Selection::default() };
+        let has_only =
+            |vector: usize| !outputs.is_empty() && outputs.iter().all(|&at| at == vector);
+        let left_out = match (has_only(user), has_only(item)) {
+            (true, _) => Some(Side::Item),
+            (_, true) => Some(Side::User),
+            _ => None,
+        };
+        let selection = Selection { left_out, user: outputs.contains(&user).then_some(user) };
+        // Rows need a column to be counted.
+        match self.columns_for(selection).next() {
+            Some(_) => selection,
+            None => Selection { left_out: None, ..selection },
+        }
+    }
+
+    /// Returns the raw columns that `selection` needs.
+    pub fn columns_for(&self, selection: Selection) -> impl Iterator<Item = &Column> {
+        self.columns().iter().filter(move |column| selection.needs(self, &column.name))
+    }
+
+    /// Encodes a chunk of `split` that has the [columns](Predictor::columns_for) of `selection`.
+    ///
+    /// # Errors
+    /// Fails if one of those is absent or has an invalid value.
+    pub fn encode_for(
+        &self,
+        selection: Selection,
+        split: &Arc<Split>,
+        chunk: &Chunk,
+    ) -> Result<Encoded> {
+        let blanked = selection.is_one_sided().then(|| self.blank_other_side(selection, chunk));
+        let blanked = blanked.transpose()?;
+        let chunk = blanked.as_ref().unwrap_or(chunk);
+        let mut encoded = encode_from_file(&self.shared.encoder, split, chunk)?;
+        if let Some(ids) = &self.ids {
+            ids.fill(&mut encoded, |column| !selection.needs(self, column));
+        }
+        self.check(&encoded)?;
+        Ok(encoded)
+    }
+
+    /// Returns `chunk` with missing values in the columns that `selection` does not need.
+    fn blank_other_side(&self, selection: Selection, chunk: &Chunk) -> Result<Chunk> {
+        let fields = chunk.batch.schema_ref().fields().iter().map(|field| Field::clone(field));
+        let mut columns = Vec::from_iter(fields.zip(chunk.batch.columns().iter().cloned()));
+        columns.retain(|(field, _)| selection.needs(self, field.name()));
+        let nulls: ArrayRef = Arc::new(NullArray::new(chunk.batch.num_rows()));
+        for column in self.columns().iter().filter(|column| !selection.needs(self, &column.name)) {
+            columns.push((Field::new(&column.name, DataType::Null, true), nulls.clone()));
+        }
+        Ok(Chunk { batch: batch_of(columns)?, rows: chunk.rows.clone() })
+    }
+
+    /// Scores rows that were [encoded](Predictor::encode_for) for `selection`.
+    ///
+    /// # Errors
+    /// See [`Predictor::run_and_count`].
+    pub fn run_for(
+        &self,
+        selection: Selection,
+        rows: Encoded,
+        tally: Option<&mut Tally>,
+    ) -> Result<Predictions> {
+        block_on(self.fetch_selected(selection, rows))?.run(tally)
+    }
+
+    async fn fetch_selected(&self, selection: Selection, rows: Encoded) -> Result<Selected<'_>> {
+        // A second run keeps the tally and the scores the same with and without `user`.
+        let mut user = None;
+        if let Some(output) = selection.user
+            && let Some(known) = self.without_unknown_items(&rows).await?
+        {
+            user = Some((output, self.fetch_batches(vec![Cow::Owned(known)]).await?));
+        }
+        let all = self.fetch_batches(vec![Cow::Owned(rows)]).await?;
+        Ok(Selected { all, user, is_counted: true })
+    }
+
+    /// Returns `rows` without the unknown items of their histories, or `None` if they have none.
+    async fn without_unknown_items(&self, rows: &Encoded) -> Result<Option<Encoded>> {
+        let Some((index, features)) = skippable_histories(self) else { return Ok(None) };
+        let table = &self.tables[index];
+        let lookups = Vec::from_iter(
+            features.iter().map(|&feature| (index, rows.features[feature].keys.as_slice())),
+        );
+        let mut fetched = FetchedRows::default();
+        self.fetch_rows(lookups.clone(), &mut fetched).await?;
+        let is_known = |key: u64| match fetched.get(index, key, table.dim) {
+            Some(row) => !matches!(row, Row::Unseen(_)),
+            None => key != PADDING_KEY && table.contains(key),
+        };
+        if lookups.iter().all(|(_, keys)| keys.iter().all(|&key| is_known(key))) {
+            return Ok(None);
+        }
+        let mut known = rows.clone();
+        for feature in features {
+            known.features[feature].retain(is_known);
+        }
+        Ok(Some(known))
+    }
+
+    /// Like [`Predictor::fetch_for_user`], for `selection`. The rows of one side are not counted,
+    /// because the other side's values would seem to have vanished.
+    ///
+    /// # Errors
+    /// See [`Predictor::run_for_user`].
+    pub async fn fetch_columns(
+        &self,
+        selection: Selection,
+        columns: &[(Field, ArrayRef)],
+    ) -> Result<Ready<'_>> {
+        if selection == Selection::default() {
+            return self.fetch_for_user(columns).await;
+        }
+        let rows = self.encode_repeated(selection, columns)?;
+        // Boxing keeps the future of every other request small.
+        let mut selected = Box::pin(self.fetch_selected(selection, rows)).await?;
+        selected.is_counted = !selection.is_one_sided();
+        let work = Work::Selected(selected.into());
+        Ok(Ready { model: self, work, fetched: self.shared.feed.start() })
+    }
+
+    /// Encodes `columns`, of which those with one row apply to all rows.
+    fn encode_repeated(
+        &self,
+        selection: Selection,
+        columns: &[(Field, ArrayRef)],
+    ) -> Result<Encoded> {
+        let mut lengths = columns.iter().map(|(_, array)| array.len());
+        let rows = lengths.find(|&length| length != 1).unwrap_or(1);
+        check_repetition(columns, rows)?;
+        let zeros = UInt32Array::from(vec![0; rows]);
+        let mut repeated = columns.to_vec();
+        for (_, array) in repeated.iter_mut().filter(|(_, array)| array.len() != rows) {
+            *array = arrow_select::take::take(array.as_ref(), &zeros, None)
+                .map_err(|error| Error::model(SOURCE, error))?;
+        }
+        let chunk = Chunk::new(batch_of(repeated)?, 1);
+        self.encode_for(selection, &self.shared.split, &chunk)
+    }
+
+    /// Like [`Predictor::report`], without the features and scores that `selection` leaves out.
+    #[must_use]
+    pub fn report_for(&self, selection: Selection, tally: &Tally) -> Report {
+        let mut report = self.report(tally);
+        if selection.is_one_sided() {
+            let features = self.schema().features();
+            report.scores.clear();
+            report.features.retain(|drift| {
+                let columns = match features.iter().find(|feature| feature.name == drift.name) {
+                    Some(feature) => feature.columns(),
+                    None => vec![drift.name.trim_end_matches(" (number)")],
+                };
+                columns.iter().all(|column| selection.needs(self, column))
+            });
+        }
+        report
+    }
+}
+
+fn batch_of(columns: Vec<(Field, ArrayRef)>) -> Result<RecordBatch> {
+    let (fields, arrays): (Vec<Field>, Vec<ArrayRef>) = columns.into_iter().unzip();
+    RecordBatch::try_new(Schema::new(fields).into(), arrays)
+        .map_err(|error| Error::model(SOURCE, error))
+}
