@@ -5,8 +5,17 @@ use std::path::{Path, PathBuf};
 
 use crate::{Result, onnxruntime, process};
 
-pub(crate) const TARGETS: [&str; 8] =
-    ["frames", "requests", "checkpoints", "schemas", "text", "records", "filters", "serving"];
+pub(crate) const TARGETS: [&str; 9] = [
+    "frames",
+    "requests",
+    "checkpoints",
+    "schemas",
+    "text",
+    "records",
+    "filters",
+    "serving",
+    "peers",
+];
 
 const CARGO_FUZZ_VERSION: &str = "0.13.2";
 

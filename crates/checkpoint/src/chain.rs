@@ -192,10 +192,10 @@ impl ChainReader {
         if self.ahead.as_slice().is_empty() {
             let files = self.unopened.iter().rev().map(|&at| (&self.chain[at], self.shard));
             let files = Vec::from_iter(files);
-            self.ahead = self.repository.open_some(&files).await?.into_iter();
+            self.ahead = self.repository.open_some(&files, self.scope).await?.into_iter();
         }
         self.unopened.pop();
-        self.file = self.ahead.next().map(|file| file.with_scope(self.scope));
+        self.file = self.ahead.next();
         Ok(true)
     }
 

@@ -7,10 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use downpour_core::id::{Lsn, ShardId};
+use downpour_core::model::spec::Shape;
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tracing::warn;
 
 use crate::history::History;
+use crate::layout::Scope;
 use crate::manifest::{Manifest, ShardEntry};
 use crate::name::{
     CheckpointName, DELETED, MANIFEST, is_shard_object, job_dir_name, job_from_dir_name,
@@ -18,7 +21,7 @@ use crate::name::{
 use crate::progress::Tracker;
 use crate::read::ShardReader;
 use crate::schedule::restore_points;
-use crate::store::{Store, Stored};
+use crate::store::{BLOCK_BYTES, Store, Stored};
 use crate::write::ShardFile;
 use crate::{Error, Malformed, blocking};
 
@@ -28,6 +31,8 @@ const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 pub(crate) const CONCURRENT_READS: usize = 4;
 /// The total size of the files that are opened together. A small file is downloaded when it opens.
 const OPENED_BYTES_MAX: u64 = 16 << 20;
+/// The smallest range that is requested for the dense variables of a file.
+const DENSE_RANGE_BYTES_MIN: u64 = 64 << 10;
 /// Maximum number of checkpoints that one sweep inspects for leftover files.
 const SWEPT_MAX: usize = 100;
 
@@ -362,6 +367,7 @@ impl Repository {
     pub async fn open_some(
         &self,
         files: &[(&Manifest, ShardId)],
+        scope: Scope,
     ) -> Result<Vec<ShardReader>, Error> {
         let mut bytes: u64 = 0;
         let mut requests = Vec::new();
@@ -369,7 +375,7 @@ impl Repository {
             let entry = manifest.files.get(shard.0 as usize);
             bytes = bytes.saturating_add(entry.map_or(0, |entry| entry.bytes));
             if bytes <= OPENED_BYTES_MAX || requests.is_empty() {
-                requests.push(self.open_file(manifest, shard));
+                requests.push(self.open_scope(manifest, shard, scope));
             }
         }
         self.look_up(requests).await
@@ -386,19 +392,39 @@ impl Repository {
         manifest: &Manifest,
         shard: ShardId,
     ) -> Result<ShardReader, Error> {
+        self.open_scope(manifest, shard, Scope::All).await
+    }
+
+    /// Like [`Repository::open_file`], for only a `scope`. With [`Scope::Dense`], a bucket sends
+    /// little of the file's tables.
+    ///
+    /// # Errors
+    /// See [`Repository::open_file`].
+    pub async fn open_scope(
+        &self,
+        manifest: &Manifest,
+        shard: ShardId,
+        scope: Scope,
+    ) -> Result<ShardReader, Error> {
         let Some(entry) = manifest.files.get(shard.0 as usize) else {
             return Err(Error::Missing(format!("shard {shard} of {}", manifest.checkpoint)));
         };
         let object = self.object(&manifest.job.name, &manifest.checkpoint, &entry.object(shard))?;
         let expected = Stored { bytes: entry.bytes, crc32: entry.crc32 };
-        let file = self.store.download(&object, expected).await?;
+        let file = match scope {
+            Scope::Dense => {
+                let range_bytes = dense_range_bytes(manifest, entry);
+                self.store.download_in_blocks(&object, expected, range_bytes).await?
+            }
+            _ => self.store.download(&object, expected).await?,
+        };
         let name = self.store.full_name(&object);
         let reader = blocking(name.clone(), move || ShardReader::open(file)).await?;
         if let Err(bad) = manifest.check_header(shard, reader.header()) {
             blocking(name.clone(), move || reader.verify_checksum()).await?;
             return Err(bad.in_object(name));
         }
-        Ok(reader)
+        Ok(reader.with_scope(scope))
     }
 
     /// Returns a `full` checkpoint as an increment on the `previous` one, if all shards have a
@@ -793,6 +819,21 @@ impl Repository {
     pub fn object(&self, job: &str, name: &CheckpointName, file: &str) -> Result<String, Error> {
         Ok(format!("{}/{file}", self.checkpoint_dir(job, name)?))
     }
+}
+
+/// Returns the size of the ranges in which to request a file's dense variables: about that of their
+/// weights.
+fn dense_range_bytes(manifest: &Manifest, entry: &ShardEntry) -> u64 {
+    let mut floats: u64 = 0;
+    let mut blocks: u64 = 0;
+    for variable in &manifest.variables {
+        if let Shape::Dense(dense) = &variable.spec.shape {
+            floats = floats.saturating_add(dense.floats());
+            blocks += u64::from(dense.blocks());
+        }
+    }
+    let own_floats = (floats / blocks.max(1)).saturating_mul(entry.blocks);
+    own_floats.saturating_mul(FLOAT_BYTES as u64).clamp(DENSE_RANGE_BYTES_MIN, BLOCK_BYTES)
 }
 
 /// Returns the files that restore a shard, in order: its newest full file, then the incremental

@@ -27,7 +27,7 @@ use tracing::info;
 
 pub use downpour_store::{InvalidLocation, Location, Place};
 
-pub(crate) use self::download::Download;
+pub(crate) use self::download::{BLOCK_BYTES, Download};
 pub use self::upload::{Extent, Upload, rename_new};
 use crate::{Error, blocking};
 

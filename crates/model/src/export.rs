@@ -8,10 +8,11 @@ mod features;
 mod mapping;
 mod table;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE};
 use downpour_checkpoint::store::{Access, Location, Store, Stored};
@@ -33,6 +34,8 @@ use crate::{Error, Result};
 /// The name of the file that describes an export.
 pub const FEATURES_FILE: &str = "features.json";
 const FEATURES_BYTES_MAX: u64 = 64 << 20;
+/// The number of parts that are downloaded at once. Each takes about 8 MiB of memory.
+const CONCURRENT_PARTS: usize = 6;
 
 /// An export that is open for reading. Its methods block, but may be called inside a runtime.
 pub struct Export {
@@ -41,6 +44,8 @@ pub struct Export {
     location: Location,
     features: Features,
     damage: Damage,
+    /// The parts that [`Export::all_parts`] does not read.
+    skipped: BTreeSet<usize>,
 }
 
 /// A dense variable of an export.
@@ -90,7 +95,8 @@ impl Export {
             }
         };
         let features = parse_features(&text).map_err(|problem| Error::invalid(file, problem))?;
-        Ok(Some(Self { name, location, features, damage: Damage::default() }))
+        let damage = Damage::default();
+        Ok(Some(Self { name, location, features, damage, skipped: BTreeSet::new() }))
     }
 
     /// Opens an export whose `features.json` has not been written yet.
@@ -103,6 +109,7 @@ impl Export {
             location: parse_location(&directory.to_string_lossy())?,
             features: features.clone(),
             damage: Damage::default(),
+            skipped: BTreeSet::new(),
         })
     }
 
@@ -122,6 +129,45 @@ impl Export {
     #[must_use]
     pub fn parts(&self) -> usize {
         self.features.parts.len().max(1)
+    }
+
+    /// Makes [`Export::all_parts`] read only the parts that pass `is_kept`.
+    pub fn keep_parts(&mut self, is_kept: impl Fn(usize) -> bool) {
+        self.skipped = (0..self.parts()).filter(|&part| !is_kept(part)).collect();
+    }
+
+    /// Returns [`Export::part`] for all parts in order, and downloads several at once. A part that
+    /// is not [kept](Export::keep_parts) has no rows.
+    ///
+    /// # Errors
+    /// Fails as [`Export::part`] does.
+    pub fn all_parts(&self) -> Result<Vec<Vec<TableFile>>> {
+        let kept = Vec::from_iter((0..self.parts()).filter(|part| !self.skipped.contains(part)));
+        let next = AtomicUsize::new(0);
+        let open_some = || -> Result<Vec<(usize, Vec<TableFile>)>> {
+            let mut opened = Vec::new();
+            while let Some(&part) = kept.get(next.fetch_add(1, Ordering::Relaxed)) {
+                let stop_others = |_: &Error| next.store(kept.len(), Ordering::Relaxed);
+                opened.push((part, self.part(part).inspect_err(stop_others)?));
+            }
+            Ok(opened)
+        };
+        let mut opened = std::thread::scope(|scope| -> Result<BTreeMap<_, _>> {
+            let helpers = (1..kept.len().min(CONCURRENT_PARTS)).map(|_| scope.spawn(open_some));
+            let helpers = Vec::from_iter(helpers);
+            let mut opened = BTreeMap::from_iter(open_some()?);
+            for helper in helpers {
+                let parts = helper.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                opened.extend(parts?);
+            }
+            Ok(opened)
+        })?;
+        for &part in &self.skipped {
+            let files = kept.first().and_then(|first| opened.get(first)).into_iter().flatten();
+            let empty = Vec::from_iter(files.map(TableFile::emptied));
+            opened.insert(part, empty);
+        }
+        Ok(opened.into_values().collect())
     }
 
     /// Maps a part of all tables into memory, in the order of their names. From a bucket, it is

@@ -41,7 +41,9 @@ use self::parts::{Converter, Counts, Plan, Receipt, TablePlan};
 pub use self::sharing::assist;
 use crate::onnx::proto::TensorProto;
 use crate::table::{Changes, Table};
-use crate::{Error, Graph, Predictor, Result, RowType, Unseen, blocking, builtin, onnx, sides};
+use crate::{
+    Error, Graph, Placement, Predictor, Result, RowType, Unseen, blocking, builtin, onnx, sides,
+};
 
 pub(crate) const PROFILE_FILE: &str = "profile.json";
 const ONNX_FILE: &str = "dense.onnx";
@@ -160,15 +162,35 @@ pub async fn write(
     directory: &Path,
     options: Options,
 ) -> Result<Summary> {
-    Box::pin(write_to(repository, manifest, directory, None, options)).await
+    Box::pin(write_to(repository, manifest, directory, Parts::All, options)).await
 }
 
-/// Like [`write`], but puts the parts of a large model straight into a `shared` destination.
+/// Like [`write`], but reads only the shards that one server of a group needs. The other parts are
+/// empty, so only [`Predictor::load_slices`] may load the result.
+pub(crate) async fn write_slices(
+    repository: &Repository,
+    manifest: Manifest,
+    directory: &Path,
+    placement: Placement,
+    options: Options,
+) -> Result<Summary> {
+    Box::pin(write_to(repository, manifest, directory, Parts::Of(placement), options)).await
+}
+
+/// Which parts an export writes, and where.
+#[derive(Clone, Copy)]
+enum Parts<'a> {
+    All,
+    /// Those of a large model go straight into this destination, and other processes may help.
+    Shared(&'a Destination),
+    Of(Placement),
+}
+
 async fn write_to(
     repository: &Repository,
     manifest: Manifest,
     directory: &Path,
-    shared: Option<&Destination>,
+    written: Parts<'_>,
     mut options: Options,
 ) -> Result<Summary> {
     require_finished(&format!("checkpoint {}", manifest.checkpoint), &manifest.claims)?;
@@ -199,6 +221,9 @@ async fn write_to(
         parts: options.parts.map_or_else(|| parts::count(bytes, manifest.job.shards), u32::from),
         tables: Vec::new(),
     };
+    if matches!(written, Parts::Of(_)) {
+        plan.parts = plan.parts.max(manifest.job.shards);
+    }
     let tables = plan_tables(&manifest, &mut plan);
     let frozen = manifest
         .variables
@@ -246,11 +271,14 @@ async fn write_to(
     })
     .await?;
     // Other processes do not have the counts of the keys.
-    let receipts =
-        match shared.filter(|_| converter.plan.parts > 1 && staged.options.min_count == 0) {
-            Some(destination) => Box::pin(sharing::write_all(&converter, destination)).await?,
-            None => converter.write_all(directory).await?,
-        };
+    let can_share = converter.plan.parts > 1 && staged.options.min_count == 0;
+    let receipts = match written {
+        Parts::Shared(destination) if can_share => {
+            Box::pin(sharing::write_all(&converter, destination)).await?
+        }
+        Parts::Of(placement) => converter.write_all(directory, Some(placement)).await?,
+        Parts::All | Parts::Shared(_) => converter.write_all(directory, None).await?,
+    };
     blocking(move || staged.finish(model, &converter.plan, &receipts)).await
 }
 
@@ -272,7 +300,7 @@ fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableIn
         };
         let info = TableInfo {
             file: if plan.parts == 1 { planned.file() } else { String::new() },
-            part_salt: (plan.parts > 1).then_some(planned.salt),
+            part_salt: Some(planned.salt),
             rows: 0,
             dim: table.dim as usize,
             salt: salt(&spec.name),

@@ -17,15 +17,35 @@ use downpour_checkpoint::store::{Access, Location, Store};
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::item_set;
 use downpour_core::model::spec::{Shape, Variable};
+use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use downpour_model::claims::require_finished;
 use downpour_model::properties::GRAPH;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::export::{self, Options};
 use crate::ids::IdNetwork;
 use crate::onnx::proto::TensorProto;
 use crate::runtime::Network;
 use crate::table::{Table, Update};
-use crate::{Error, Predictor, Result, blocking};
+use crate::{Error, Placement, Predictor, Result, RowSource, blocking};
+
+/// The number of files from which a server of a group reads only the dense weights at once.
+const CONCURRENT_DENSE_READS: usize = 16;
+
+/// Returns the source of the rows of a version that other servers hold.
+pub type Connect = Arc<dyn Fn(&Predictor) -> Arc<dyn RowSource> + Send + Sync>;
+
+/// Keeps the servers of a group on the same checkpoints, which they would otherwise skip at random.
+///
+/// It only chooses among the checkpoints that the channel allows, and a pin overrides it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pace {
+    /// The last [versions](Predictor::qualified_version) that the peers have loaded. The follower
+    /// prefers the newest of them to a checkpoint that no peer has.
+    pub preferred: Vec<String>,
+    /// Whether the follower stays at its version unless a preferred one is newer.
+    pub waits: bool,
+}
 
 /// Follows a [channel](downpour_checkpoint::channel) of one job: its pinned checkpoint, or else the
 /// last save or restore of its life that no quality limit withholds.
@@ -55,6 +75,8 @@ pub struct Follower {
     /// The manifest of `current`, if it has been read.
     manifest: Option<Manifest>,
     refused: BTreeSet<CheckpointName>,
+    group: Option<(Placement, Connect)>,
+    pace: Pace,
 }
 
 impl Follower {
@@ -85,6 +107,8 @@ impl Follower {
             current: base,
             manifest: None,
             refused: BTreeSet::new(),
+            group: None,
+            pace: Pace::default(),
         };
         match follower.repository() {
             Ok(repository) => follower.repository = Some(repository),
@@ -103,6 +127,22 @@ impl Follower {
     #[must_use]
     pub fn with_channel(self, channel: &str) -> Self {
         Self { channel: channel.into(), ..self }
+    }
+
+    /// Follows only the slices of one server of a group. A base must come from
+    /// [`Predictor::load_slices`] with the same placement.
+    #[must_use]
+    pub fn in_group(self, placement: Placement, connect: Connect) -> Self {
+        Self { group: Some((placement, connect)), ..self }
+    }
+
+    /// Sets what the next polls know about the other servers of the group.
+    pub fn set_pace(&mut self, pace: Pace) {
+        self.pace = pace;
+    }
+
+    fn placement(&self) -> Option<Placement> {
+        self.group.as_ref().map(|(placement, _)| *placement)
     }
 
     /// Returns the version to serve. An export counts only once the channel is known to allow it.
@@ -194,7 +234,10 @@ impl Follower {
         let has_life = self.life() == Some(life);
         let goes_on = has_life && !self.was_pinned && !self.is_damaged();
         let known = self.version().filter(|_| goes_on);
+        let mut preferred = self.preferred(life);
+        preferred.retain(|name| known.as_ref().is_none_or(|known| name > known));
         let mut history = History::new(repository, &job, ownership).await?.since(known);
+        let mut newest = None;
         while let Some((name, manifest)) = history.next_servable().await? {
             if manifest.as_ref().is_ok_and(|manifest| manifest.life != life) {
                 continue;
@@ -202,18 +245,36 @@ impl Follower {
             if self.has(&name) {
                 break;
             }
-            if !self.refused.contains(&name) {
-                return self
-                    .try_move(repository, name, manifest.map_err(Into::into))
-                    .await
-                    .map(Some);
+            if self.refused.contains(&name) {
+                continue;
             }
+            let manifest = manifest.map_err(Error::from);
+            if preferred.contains(&name) {
+                return Box::pin(self.try_move(repository, name, manifest)).await.map(Some);
+            }
+            let has_older_preferred = preferred.iter().any(|preferred| *preferred < name);
+            newest.get_or_insert_with(|| Box::new((name, manifest)));
+            if !has_older_preferred {
+                break;
+            }
+        }
+        if let Some(newest) = newest.filter(|_| !(goes_on && self.pace.waits)) {
+            let (name, manifest) = *newest;
+            return Box::pin(self.try_move(repository, name, manifest)).await.map(Some);
         }
         if !has_life && self.refused.is_empty() {
             let problem = "its model has no approved checkpoint; choose another with `psctl model`";
             return Err(Error::model(format!("channel {} of job {job:?}", self.channel), problem));
         }
         Ok(None)
+    }
+
+    /// Returns the checkpoints of `life` that the peers have and this server lacks.
+    fn preferred(&self, life: &str) -> Vec<CheckpointName> {
+        let names = self.pace.preferred.iter().filter_map(|version| {
+            CheckpointName::new(version.strip_prefix(life)?.strip_prefix('/')?).ok()
+        });
+        names.filter(|name| !self.has(name)).collect()
     }
 
     /// Moves to a checkpoint, or remembers that it cannot be served.
@@ -255,7 +316,7 @@ impl Follower {
         target: Manifest,
     ) -> Result<Arc<Predictor>> {
         require_finished(&format!("checkpoint {}", target.checkpoint), &target.claims)?;
-        let model = Arc::new(match (&self.current, self.increments(repository, &target).await?) {
+        let mut model = match (&self.current, self.increments(repository, &target).await?) {
             _ if self.is_damaged() => Box::pin(self.export(repository, &target)).await?,
             (Some(current), Some(steps)) => self.apply(repository, current, &steps).await?,
             // The files of changes are optional, so a problem with them is no error.
@@ -263,7 +324,9 @@ impl Follower {
                 Ok(Some(model)) => model,
                 _ => self.export(repository, &target).await?,
             },
-        });
+        };
+        model.source = self.group.as_ref().map(|(_, connect)| connect(&model));
+        let model = Arc::new(model);
         let replaced = self.current.replace(model.clone());
         // Unmapping large tables takes a while.
         tokio::task::spawn_blocking(move || drop(replaced));
@@ -300,7 +363,7 @@ impl Follower {
         };
         let sum = |rows: fn(&Table) -> u64| current.tables.iter().map(rows).sum::<u64>();
         let full = target.chain.first().unwrap_or(&target.checkpoint);
-        if *full <= version || sum(Table::changed_rows) > sum(|table| table.rows) / 2 {
+        if *full <= version || sum(Table::changed_rows) > sum(Table::stored_rows) / 2 {
             return Ok(None);
         }
         let names = repository.names(&self.job).await?;
@@ -331,17 +394,29 @@ impl Follower {
     ) -> Result<Predictor> {
         let mut delta = Delta::new(current.clone(), self.scratch.clone())?;
         let mut files = Vec::new();
+        let mut dense_reads = Vec::new();
         for manifest in steps {
             delta.variables.clone_from(&manifest.variables);
             delta.version = manifest.checkpoint.to_string();
             delta.created_ms = manifest.created_ms;
             let all = (0..).map(ShardId).zip(&manifest.files);
             let changed = all.filter(|(_, file)| file.lsn > file.newer_than);
-            files.extend(changed.map(|(shard, _)| (manifest, shard)));
+            for (shard, file) in changed {
+                if self.placement().is_none_or(|own| own.needs(shard.0, manifest.job.shards)) {
+                    files.push((manifest, shard));
+                } else if file.blocks > 0 {
+                    dense_reads.push(read_dense(repository, manifest, shard));
+                }
+            }
+        }
+        // The order of the results is that of the checkpoints, so the newest block wins.
+        let mut dense = stream::iter(dense_reads).buffered(CONCURRENT_DENSE_READS);
+        while let Some(blocks) = dense.try_next().await? {
+            blocks.iter().try_for_each(|block| delta.apply(block))?;
         }
         let mut unread = files.as_slice();
         while !unread.is_empty() {
-            let readers = repository.open_some(unread).await?;
+            let readers = repository.open_some(unread, Scope::Weights).await?;
             unread = &unread[readers.len()..];
             delta = blocking(move || readers.into_iter().try_fold(delta, Delta::read)).await?;
         }
@@ -369,10 +444,22 @@ impl Follower {
         }
         // The mapped tables outlive their directory.
         let directory = tempfile::tempdir_in(&self.scratch).map_err(Error::io(&self.scratch))?;
-        export::write(repository, target.clone(), directory.path(), options).await?;
+        let placement = self.placement();
+        let path = directory.path();
+        match placement {
+            Some(own) => {
+                Box::pin(export::write_slices(repository, target.clone(), path, own, options))
+                    .await?
+            }
+            None => export::write(repository, target.clone(), path, options).await?,
+        };
         let current = self.current.clone();
         blocking(move || {
-            let mut model = Predictor::load(&directory.path().to_string_lossy())?;
+            let path = directory.path().to_string_lossy();
+            let mut model = match placement {
+                Some(own) => Predictor::load_slices(&path, own)?,
+                None => Predictor::load(&path)?,
+            };
             if let Some(current) = current.filter(|current| model.has_interface_of(current)) {
                 model.profile = current.profile.clone();
                 model.reserve_like(&current);
@@ -381,6 +468,23 @@ impl Follower {
         })
         .await
     }
+}
+
+/// Reads the dense blocks in the file of a shard whose rows other servers hold.
+async fn read_dense(
+    repository: &Repository,
+    manifest: &Manifest,
+    shard: ShardId,
+) -> Result<Vec<Change>> {
+    let mut reader = repository.open_scope(manifest, shard, Scope::Dense).await?;
+    blocking(move || {
+        let mut blocks = Vec::new();
+        while let Some(piece) = reader.next_piece()? {
+            blocks.extend(Change::decode(piece));
+        }
+        Ok(blocks)
+    })
+    .await
 }
 
 /// Returns true if each checkpoint has only changes to the variables of the previous one.
@@ -429,16 +533,20 @@ impl Delta {
         })
     }
 
-    fn read(mut self, reader: ShardReader) -> Result<Self> {
-        let mut reader = reader.with_scope(Scope::Weights);
+    fn read(mut self, mut reader: ShardReader) -> Result<Self> {
         while let Some(piece) = reader.next_piece()? {
-            if Change::decode(piece).is_some_and(|change| self.add(&change).is_none()) {
-                let problem = "its variables differ from those of the model in use";
-                return Err(Error::model(format!("checkpoint {}", self.version), problem));
+            if let Some(change) = Change::decode(piece) {
+                self.apply(&change)?;
             }
             self.tables.limit_memory()?;
         }
         Ok(self)
+    }
+
+    fn apply(&mut self, change: &Change) -> Result<()> {
+        let problem = "its variables differ from those of the model in use";
+        self.add(change)
+            .ok_or_else(|| Error::model(format!("checkpoint {}", self.version), problem))
     }
 
     /// Applies a change of weights. Returns `None` if it does not fit the model.
@@ -452,13 +560,16 @@ impl Delta {
         match (change, &spec.shape) {
             _ if item_set::is_inputs_table(&spec.name) => {}
             (Change::Removed(_, keys), _) => {
-                let changes = self.tables.changes_of(table()?);
-                keys.iter().for_each(|&key| changes.remove(key));
+                let index = table()?;
+                for &key in keys.iter().filter(|&&key| self.base.tables[index].holds(key)) {
+                    self.tables.changes_of(index).remove(key);
+                }
             }
             (Change::Written(rows), Shape::Table(_)) => {
                 let index = table()?;
-                let mut row = vec![0f32; self.base.tables[index].dim];
-                for (key, floats) in rows.iter() {
+                let table = &self.base.tables[index];
+                let mut row = vec![0f32; table.dim];
+                for (key, floats) in rows.iter().filter(|(key, _)| table.holds(*key)) {
                     let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut row);
                     bytes.copy_from_slice(floats.get(..bytes.len())?);
                     self.tables.changes_of(index).insert(key, &row);
@@ -471,7 +582,9 @@ impl Delta {
                     return Some(());
                 };
                 for (block, values) in blocks.iter() {
-                    let start = block as usize * dense.block_floats as usize * size_of::<f32>();
+                    // With `Scope::Dense`, the optimizer's state follows the weights.
+                    let values = values.get(..dense.block_len(block as u32) * FLOAT_BYTES)?;
+                    let start = block as usize * dense.block_floats as usize * FLOAT_BYTES;
                     weight.raw_data.get_mut(start..start + values.len())?.copy_from_slice(values);
                 }
             }

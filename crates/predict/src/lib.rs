@@ -34,6 +34,7 @@ pub mod recommend;
 mod runtime;
 mod scratch;
 mod sides;
+mod slice;
 mod table;
 pub mod testing;
 #[cfg(test)]
@@ -47,10 +48,11 @@ pub use downpour_features::drift::{Drift, Report, Tally};
 pub use downpour_model::export::{Column, ColumnKind, RowType, Unseen};
 pub use export::Interruptible;
 pub use fetch::{RowSource, TableKeys, TableRows};
-pub use follow::Follower;
+pub use follow::{Connect, Follower, Pace};
 pub use onnx::{Graph, Output, probe};
 pub use predictor::{Predictions, Predictor, Ready, Selection};
 pub use scratch::Scratch;
+pub use slice::{Placement, TableLayout};
 pub use table::set_row_memory;
 
 #[cfg(doctest)]

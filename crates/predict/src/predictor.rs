@@ -123,11 +123,14 @@ impl Predictor {
     /// Fails if the export is incomplete or damaged, if its model cannot score raw rows, or if ONNX
     /// Runtime is not installed.
     pub fn load(path: &str) -> Result<Self> {
-        let export = Export::open(path)?;
+        Self::load_export(&Export::open(path)?)
+    }
+
+    pub(crate) fn load_export(export: &Export) -> Result<Self> {
         if export.parts() == 1 {
             export.verify_part(0)?;
         }
-        let mut model = Self::open(&export, Table::open_all(&export)?)?;
+        let mut model = Self::open(export, Table::open_all(export)?)?;
         export.damage().check()?;
         // The first exports had no signature.
         if model.signature().sides.is_empty() {

@@ -121,8 +121,8 @@ impl Table {
     pub(crate) fn open_all(export: &Export) -> Result<Vec<Self>> {
         let features = export.features();
         let mut tables = Vec::from_iter(features.tables.keys().map(|name| (name, Vec::new())));
-        for part in 0..export.parts() {
-            for ((_, parts), file) in tables.iter_mut().zip(export.part(part)?) {
+        for files in export.all_parts()? {
+            for ((_, parts), file) in tables.iter_mut().zip(files) {
                 parts.push(file);
             }
         }
@@ -190,7 +190,7 @@ impl Table {
     }
 
     /// Returns the number of rows in the files that this process has.
-    fn stored_rows(&self) -> u64 {
+    pub(crate) fn stored_rows(&self) -> u64 {
         self.parts.iter().map(|file| file.keys().len() as u64).sum()
     }
 

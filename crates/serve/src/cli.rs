@@ -17,7 +17,7 @@ use crate::catalog::Updater;
 use crate::config::Config;
 use crate::credentials::{Contents, Credentials};
 use crate::server::{PROGRAM, Served, Server};
-use crate::{follow, listener};
+use crate::{follow, group, listener};
 
 /// Time between updates of the drift period, the model's age and the credentials.
 const REFRESH: Duration = Duration::from_secs(1);
@@ -47,7 +47,11 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     downpour_predict::set_row_memory(config.row_memory, config.model.len().max(config.job.len()));
     let mut bases = Vec::new();
     for path in config.model.clone() {
-        let load = move || Predictor::load(&path);
+        let placement = config.placement();
+        let load = move || match placement {
+            Some(placement) => Predictor::load_slices(&path, placement),
+            None => Predictor::load(&path),
+        };
         let loaded = tokio::task::spawn_blocking(load).await?;
         bases.push(Arc::new(loaded.context("cannot load --model")?));
     }
@@ -59,13 +63,29 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     for (position, name) in names.iter().enumerate() {
         ensure!(!names[..position].contains(name), "two models are named {name:?}; use --name");
     }
-    let server = Arc::new(Server::new(config, node, credentials, &names));
+    let mut descriptions = Vec::new();
+    for (position, (name, job)) in names.iter().zip(&jobs).enumerate() {
+        descriptions.push(group::describe(
+            &config,
+            name,
+            job,
+            bases.get(position).map(Arc::as_ref),
+        ));
+    }
+    let server = Arc::new(Server::new(config, node, credentials, &names, descriptions));
     let Server { config, node, .. } = &*server;
+    if let Some(group) = &server.group {
+        for (position, base) in bases.iter_mut().enumerate() {
+            let source = group.connect(position)(base);
+            *base = Arc::new(base.with_source(source));
+        }
+    }
+    group::start(&server);
     if let Some(uri) = &config.follow {
         follow(&server, uri, &jobs, &bases).await?;
     } else {
         for (position, base) in bases.into_iter().enumerate() {
-            server.publish(position, base);
+            server.offer(position, &base);
         }
     }
     if !config.catalog.is_empty() {
@@ -75,8 +95,12 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
 
     let seen = Arc::downgrade(&server);
     node.readiness.check("model", move || {
-        let ready = seen.upgrade().filter(|server| server.has_all_models());
-        let server = ready.ok_or("waiting for a checkpoint")?;
+        let server = seen.upgrade().ok_or("stopping")?;
+        match &server.group {
+            Some(group) => group.check_ready(&server)?,
+            None if server.has_all_models() => {}
+            None => return Err("waiting for a checkpoint".into()),
+        }
         let mut models = server.models.iter().filter_map(Served::current);
         models
             .try_for_each(|model| model.predictor.check_intact().map_err(|error| error.to_string()))
@@ -157,6 +181,9 @@ async fn follow(
         let follower = Follower::new(uri, job, base, scratch.path());
         let follower = follower.with_context(|| format!("cannot follow job {job:?} in {uri}"))?;
         let mut follower = follower.with_channel(&config.channel);
+        if let Some(group) = &server.group {
+            follower = follower.in_group(group.placement(), group.connect(position));
+        }
         // The first poll reports the same error.
         _ = follower.read_channel().await;
         follow::publish(server, position, &follower);

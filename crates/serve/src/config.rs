@@ -1,20 +1,25 @@
 //! Configuration of `downpour-serve`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
-use downpour_node::config::{Common, Options, Problem};
+use downpour_node::config::{Common, Options, Problem, check_host_port};
 use downpour_node::metrics::Registry;
-use downpour_predict::channel;
+use downpour_predict::{Placement, channel};
 use serde::{Deserialize, Serialize};
 
 use crate::metrics::{Metrics, ModelMetrics};
+
+const COPIES: u32 = 2;
+const PEERS_MAX: usize = 1024;
 
 const EXAMPLES: &str = "\
 Examples:
   downpour-serve --model exports/ctr
   downpour-serve --model exports/ctr --follow s3://bucket/checkpoints --channel canary
   downpour-serve --model exports/retriever --model exports/ranker --catalog items.parquet
+  downpour-serve --model s3://bucket/ctr --peers a:8080,b:8080,c:8080 --member 0
   curl http://127.0.0.1:8080/v2/models/ctr";
 
 /// Serve exported models over HTTP and gRPC, with the Open Inference Protocol (KServe V2)
@@ -70,6 +75,16 @@ pub(crate) struct Config {
     /// quarter caches the frequent rows (default: the memory of the container or machine)
     #[arg(long, value_name = "BYTES")]
     pub(crate) row_memory: Option<u64>,
+    /// Addresses of all servers of a group that holds the models together, including this one. Give
+    /// every server the same list
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    pub(crate) peers: Vec<String>,
+    /// Position of this server in --peers, from 0
+    #[arg(long, value_name = "N")]
+    pub(crate) member: Option<u32>,
+    /// Number of servers of --peers that hold each slice of the rows
+    #[arg(long, value_name = "N")]
+    pub(crate) copies: u32,
     /// Number of threads that score requests. As many again compute recommendations
     #[arg(long, value_name = "N")]
     pub(crate) threads: usize,
@@ -123,6 +138,10 @@ pub(crate) struct Config {
     #[arg(long, value_name = "FILE")]
     pub(crate) tls_client_ca: Option<PathBuf>,
 
+    /// PEM file with the certificate authorities of the servers in --peers
+    #[arg(long, value_name = "FILE")]
+    pub(crate) tls_peer_ca: Option<PathBuf>,
+
     /// File with one bearer token per line. Requests other than health checks must have one
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
@@ -158,6 +177,9 @@ impl Default for Config {
             poll_ms: 500,
             scratch_dir: None,
             row_memory: None,
+            peers: Vec::new(),
+            member: None,
+            copies: COPIES,
             threads: std::thread::available_parallelism().map_or(1, usize::from),
             batch_rows: 256,
             batch_delay_ms: 0,
@@ -174,9 +196,53 @@ impl Default for Config {
             tls_cert: None,
             tls_key: None,
             tls_client_ca: None,
+            tls_peer_ca: None,
             token_file: None,
             common: Common { listen: "127.0.0.1:8080".into(), ..Common::default() },
         }
+    }
+}
+
+impl Config {
+    /// Returns this server's place in its group, if it is in one.
+    pub(crate) fn placement(&self) -> Option<Placement> {
+        Placement::new(self.peers.len() as u32, self.copies, self.member?)
+    }
+
+    fn group_problems(&self) -> Vec<Problem> {
+        let servers = self.peers.len();
+        let addresses = self.peers.iter();
+        let mut problems =
+            Vec::from_iter(addresses.filter_map(|address| check_host_port("peers", address)));
+        let has_duplicate = BTreeSet::from_iter(&self.peers).len() < servers;
+        let has_position = self.member.is_some_and(|member| (member as usize) < servers);
+        let has_copies = (1..=servers).contains(&(self.copies as usize));
+        let cert = self.tls_cert.is_some();
+        let peer_ca = self.tls_peer_ca.is_some();
+        let rules = match servers {
+            0 => vec![
+                (self.member.is_some(), "member", "needs --peers"),
+                (self.copies != COPIES, "copies", "needs --peers"),
+                (peer_ca, "tls_peer_ca", "needs --peers"),
+            ],
+            _ => vec![
+                (servers > PEERS_MAX, "peers", "must have at most 1024 addresses"),
+                (has_duplicate, "peers", "must not have an address twice"),
+                (!has_position, "member", "must be this server's position in --peers, from 0"),
+                (!has_copies, "copies", "must be from 1 to the number of --peers"),
+                (cert && !peer_ca, "tls_peer_ca", "is required with --peers and --tls-cert"),
+                (peer_ca && !cert, "tls_peer_ca", "needs --tls-cert"),
+                (
+                    !self.catalog.is_empty(),
+                    "catalog",
+                    "cannot be used with --peers; recommend from a server that has the whole model",
+                ),
+            ],
+        };
+        for (wrong, field, problem) in rules {
+            problems.extend(wrong.then(|| Problem::new(field, problem)));
+        }
+        problems
     }
 }
 
@@ -187,6 +253,7 @@ impl Options for Config {
     fn problems(&self) -> Vec<Problem> {
         const YEAR_MS: u64 = 365 * 86_400_000;
         let mut problems = self.common.problems();
+        problems.extend(self.group_problems());
         let invalid = channel::parse_name(&self.channel).err();
         problems.extend(invalid.map(|problem| Problem::new("channel", problem)));
         let model = !self.model.is_empty();

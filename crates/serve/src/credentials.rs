@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use http::{HeaderMap, StatusCode, header};
 use subtle::ConstantTimeEq as _;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -16,6 +16,7 @@ pub(crate) type Contents = Vec<Option<Vec<u8>>>;
 
 pub(crate) struct Credentials {
     pub(crate) tls: Option<TlsAcceptor>,
+    pub(crate) peer_tls: Option<TlsConnector>,
     /// Empty if clients need no token.
     tokens: Vec<String>,
 }
@@ -26,12 +27,29 @@ impl Credentials {
         let tls =
             files.map(|(cert, key)| tls::acceptor(cert, key, config.tls_client_ca.as_deref()));
         let tokens = config.token_file.as_deref().map(read_tokens).transpose()?;
-        Ok(Self { tls: tls.transpose()?, tokens: tokens.unwrap_or_default() })
+        let peer_files = files.zip(config.tls_peer_ca.as_ref());
+        let peer_tls = peer_files.map(|((cert, key), peer_ca)| tls::connector(cert, key, peer_ca));
+        Ok(Self {
+            tls: tls.transpose()?,
+            peer_tls: peer_tls.transpose()?,
+            tokens: tokens.unwrap_or_default(),
+        })
+    }
+
+    /// Returns the token that this server sends to its peers.
+    pub(crate) fn peer_token(&self) -> Option<&str> {
+        self.tokens.first().map(String::as_str)
     }
 
     /// Reads the files, to notice a change. Kubernetes swaps links, so their times do not tell.
     pub(crate) fn contents(config: &Config) -> Contents {
-        let paths = [&config.tls_cert, &config.tls_key, &config.tls_client_ca, &config.token_file];
+        let paths = [
+            &config.tls_cert,
+            &config.tls_key,
+            &config.tls_client_ca,
+            &config.tls_peer_ca,
+            &config.token_file,
+        ];
         paths.into_iter().flatten().map(|path| std::fs::read(path).ok()).collect()
     }
 

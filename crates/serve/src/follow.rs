@@ -13,6 +13,9 @@ pub(crate) async fn run(server: Arc<Server>, position: usize, mut follower: Foll
     let served = &server.models[position];
     let mut last_error = None;
     loop {
+        if let Some(group) = &server.group {
+            follower.set_pace(group.pace(position).await);
+        }
         let error = follower.poll().await.err().map(|error| error.to_string());
         publish(&server, position, &follower);
         if error.is_some() {
@@ -34,10 +37,7 @@ pub(crate) async fn run(server: Arc<Server>, position: usize, mut follower: Foll
 
 /// Puts the follower's version in service, unless it is already.
 pub(crate) fn publish(server: &Server, position: usize, follower: &Follower) {
-    let current = server.models[position].current();
-    if let Some(wanted) = follower.served()
-        && current.is_none_or(|current| !Arc::ptr_eq(&current.predictor, wanted))
-    {
-        server.publish(position, wanted.clone());
+    if let Some(wanted) = follower.served() {
+        server.offer(position, wanted);
     }
 }

@@ -9,6 +9,8 @@
 //! The main runtime does everything else: `follow` swaps in new versions of the model, and `drift`
 //! keeps the statistics of recent requests. `catalog` keeps the items and their vectors up to date
 //! on a thread of its own, and `recommend` searches them on further threads.
+//!
+//! With `--peers`, the server holds only some slices of the rows, and `group` gets the others.
 
 #![forbid(unsafe_code)]
 
@@ -21,6 +23,7 @@ mod credentials;
 mod drift;
 mod error;
 mod follow;
+mod group;
 mod grpc;
 mod inputs;
 mod json;
@@ -32,6 +35,8 @@ mod rest;
 mod server;
 mod tls;
 mod transport;
+
+pub use group::messages as peer_messages;
 
 /// The gRPC messages, and a client.
 #[allow(clippy::all, clippy::pedantic, reason = "generated code")]

@@ -23,8 +23,9 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use crate::batcher::Batcher;
+use crate::group::messages::{ROWS_ROUTE, STATUS_ROUTE};
 use crate::server::Server;
-use crate::{grpc, rest, transport};
+use crate::{group, grpc, rest, transport};
 
 /// Probes have no token.
 const OPEN_ROUTES: [&str; 4] = [
@@ -180,6 +181,10 @@ async fn respond(
     }
     let response = match is_grpc {
         true => grpc::handle(&connection.batcher, head, body).await,
+        false if [STATUS_ROUTE, ROWS_ROUTE].contains(&head.uri.path()) => {
+            let reply = group::answer(server, head.uri.path(), body).await;
+            reply.unwrap_or_else(|error| transport::error_reply(&error)).map(Either::Left)
+        }
         false => rest::handle(&connection.batcher, head, body).await.map(Either::Left),
     };
     connection.used.store(true, Ordering::Relaxed);

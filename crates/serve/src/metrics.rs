@@ -24,6 +24,8 @@ pub(crate) struct Metrics {
     pub(crate) catalog_items: IntGauge,
     pub(crate) catalog_updates: IntCounter,
     pub(crate) catalog_errors: IntCounter,
+    pub(crate) slice_copies: IntGauge,
+    pub(crate) peer_retries: IntCounter,
 }
 
 /// The metrics that each of the server's models has.
@@ -110,6 +112,14 @@ impl Metrics {
             catalog_errors: registry.counter(
                 "downpour_serve_catalog_errors_total",
                 "Failed attempts to read the catalog or to compute its vectors",
+            ),
+            slice_copies: registry.gauge(
+                "downpour_serve_slice_copies",
+                "Fewest reachable copies of any slice of the versions in service; 0 without --peers",
+            ),
+            peer_retries: registry.counter(
+                "downpour_serve_peer_retries_total",
+                "Calls to another copy of a slice, after one had failed or was slow",
             ),
         }
     }

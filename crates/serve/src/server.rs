@@ -16,6 +16,7 @@ use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::drift::Period;
 use crate::error::{Error, Result, quote};
+use crate::group::Group;
 use crate::metrics::{Metrics, ModelMetrics};
 use crate::model::Model;
 use crate::proto::ServerMetadataResponse;
@@ -29,7 +30,9 @@ pub(crate) struct Server {
     pub(crate) config: Config,
     pub(crate) node: Node,
     pub(crate) metrics: Metrics,
-    pub(crate) credentials: ArcSwap<Credentials>,
+    pub(crate) credentials: Arc<ArcSwap<Credentials>>,
+    /// `None` if this server holds its models alone.
+    pub(crate) group: Option<Group>,
     pub(crate) models: Vec<Served>,
     /// Empty without a catalog.
     pub(crate) indexes: ArcSwap<Indexes>,
@@ -56,11 +59,13 @@ impl Served {
 }
 
 impl Server {
+    /// `descriptions` has the [description](crate::group::describe) of each model.
     pub(crate) fn new(
         config: Config,
         node: Node,
         credentials: Credentials,
         names: &[String],
+        descriptions: Vec<String>,
     ) -> Self {
         let served = |name: &String| Served {
             name: name.clone(),
@@ -69,10 +74,15 @@ impl Server {
             model: ArcSwapOption::empty(),
         };
         let metrics = Metrics::new(&node.registry);
+        let credentials = Arc::new(ArcSwap::from_pointee(credentials));
+        let group = config
+            .placement()
+            .map(|placement| Group::new(&config, placement, descriptions, &credentials, &metrics));
         Self {
             search_backlog: Backlog::new(config.queue_ms, config.threads, &metrics),
             metrics,
-            credentials: ArcSwap::from_pointee(credentials),
+            credentials,
+            group,
             models: names.iter().map(served).collect(),
             indexes: ArcSwap::default(),
             queue: Queue::new(&config),
@@ -80,6 +90,16 @@ impl Server {
             search_threads: Arc::new(Semaphore::new(config.threads)),
             config,
             node,
+        }
+    }
+
+    /// Puts a version in service unless it is already. In a group, it waits for the peers first.
+    pub(crate) fn offer(&self, position: usize, predictor: &Arc<Predictor>) {
+        let current = self.models[position].current();
+        if let Some(group) = &self.group {
+            group.add(self, position, predictor);
+        } else if current.is_none_or(|current| !Arc::ptr_eq(&current.predictor, predictor)) {
+            self.publish(position, predictor.clone());
         }
     }
 
@@ -112,13 +132,16 @@ impl Server {
 
     /// Returns the model that a request names. An empty `version` selects the current one.
     pub(crate) fn model(&self, name: &str, version: &str) -> Result<Arc<Model>> {
-        match self.models[self.position(name)?].current() {
+        let position = self.position(name)?;
+        match self.models[position].current() {
             Some(model) if version.is_empty() || version == model.version() => Ok(model),
             Some(model) => Err(not_in_service(version, model.version())),
-            None => Err(Error::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                format!("model {} is waiting for its first checkpoint", quote(name)),
-            )),
+            None => {
+                let obstacle = self.group.as_ref().and_then(|group| group.obstacle(position));
+                let state = obstacle.as_deref().unwrap_or("waiting for its first checkpoint");
+                let message = format!("model {} is {state}", quote(name));
+                Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, message))
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Loads the server's certificate, and the authorities of its clients.
+//! Loads the server's certificate, and the authorities of its clients and peers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 /// `file` is what errors call `path`.
 fn certificates(path: &Path, file: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
@@ -16,6 +16,28 @@ fn certificates(path: &Path, file: &str) -> anyhow::Result<Vec<CertificateDer<'s
         .with_context(|| format!("cannot read {file}"))?;
     ensure!(!all.is_empty(), "{file} has no certificate; it must be in PEM format");
     Ok(all)
+}
+
+fn authorities(path: &Path, flag: &str) -> anyhow::Result<rustls::RootCertStore> {
+    let file = format!("{} ({flag})", path.display());
+    let mut roots = rustls::RootCertStore::empty();
+    for authority in certificates(path, &file)? {
+        roots.add(authority).with_context(|| format!("cannot use {file}"))?;
+    }
+    Ok(roots)
+}
+
+/// Returns the client for the peers. It presents the server's own certificate if a peer asks.
+pub(crate) fn connector(cert: &Path, key: &Path, peer_ca: &Path) -> anyhow::Result<TlsConnector> {
+    let chain = certificates(cert, &format!("{} (--tls-cert)", cert.display()))?;
+    let key = PrivateKeyDer::from_pem_file(key)
+        .map_err(|error| anyhow!("cannot read {} (--tls-key): {error}", key.display()))?;
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(authorities(peer_ca, "--tls-peer-ca")?)
+        .with_client_auth_cert(chain, key)?;
+    Ok(Arc::new(config).into())
 }
 
 pub(crate) fn acceptor(
@@ -35,11 +57,7 @@ pub(crate) fn acceptor(
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut clients = WebPkiClientVerifier::no_client_auth();
     if let Some(path) = client_ca {
-        let file = format!("{} (--tls-client-ca)", path.display());
-        let mut roots = rustls::RootCertStore::empty();
-        for authority in certificates(path, &file)? {
-            roots.add(authority).with_context(|| format!("cannot use {file}"))?;
-        }
+        let roots = authorities(path, "--tls-client-ca")?;
         clients =
             WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build()?;
     }

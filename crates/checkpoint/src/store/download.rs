@@ -16,7 +16,9 @@ use crate::checksum::Checksum;
 use crate::{Error, blocking};
 
 /// The size of the ranges in which a large object is requested from a bucket.
-const BLOCK_BYTES: u64 = 4 << 20;
+pub(crate) const BLOCK_BYTES: u64 = 4 << 20;
+/// An object of up to this many blocks is requested whole.
+const SINGLE_BLOCKS_MAX: u64 = SINGLE_BYTES_MAX / BLOCK_BYTES;
 
 /// An object that is being read. Its bytes are unverified until [`Download::verify`] succeeds.
 ///
@@ -39,8 +41,19 @@ enum Source {
 impl Store {
     /// Checks an object's size and opens it.
     pub(crate) async fn download(&self, object: &str, expected: Stored) -> Result<Download, Error> {
-        let is_single =
-            matches!(self.backend, Backend::Bucket(_)) && expected.bytes <= SINGLE_BYTES_MAX;
+        self.download_in_blocks(object, expected, BLOCK_BYTES).await
+    }
+
+    /// Like [`Store::download`]. Smaller blocks take less memory, and transfer less of what is
+    /// never read.
+    pub(crate) async fn download_in_blocks(
+        &self,
+        object: &str,
+        expected: Stored,
+        block_bytes: u64,
+    ) -> Result<Download, Error> {
+        let is_single = matches!(self.backend, Backend::Bucket(_))
+            && expected.bytes <= SINGLE_BLOCKS_MAX * block_bytes;
         if !is_single {
             self.check_size(object, expected.bytes).await?;
         }
@@ -63,8 +76,9 @@ impl Store {
                 store: self.clone(),
                 object: object.to_owned(),
                 bytes: expected.bytes,
+                block_bytes,
                 runtime: Handle::current(),
-                requested: vec![false; expected.bytes.div_ceil(BLOCK_BYTES) as usize],
+                requested: vec![false; expected.bytes.div_ceil(block_bytes) as usize],
                 pending: BTreeMap::new(),
                 received: BTreeMap::new(),
             })),
@@ -78,7 +92,8 @@ impl Store {
     /// # Errors
     /// Fails if the object is missing, truncated or corrupt, or the file cannot be written.
     pub async fn fetch(&self, object: &str, expected: Stored) -> Result<File, Error> {
-        let mut download = self.download(object, expected).await?;
+        // Several files are fetched at once, by servers with little memory.
+        let mut download = self.download_in_blocks(object, expected, BLOCK_BYTES / 2).await?;
         blocking(self.full_name(object), move || {
             let dir = std::env::temp_dir();
             let failed = |source| Error::Io { object: dir.display().to_string(), source };
@@ -196,6 +211,7 @@ struct Blocks {
     store: Store,
     object: String,
     bytes: u64,
+    block_bytes: u64,
     runtime: Handle,
     requested: Vec<bool>,
     pending: BTreeMap<u64, JoinHandle<Result<Bytes, Error>>>,
@@ -208,8 +224,8 @@ impl Blocks {
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             let at = offset + bytes.len() as u64;
-            let index = at / BLOCK_BYTES;
-            let start = (at % BLOCK_BYTES) as usize;
+            let index = at / self.block_bytes;
+            let start = (at % self.block_bytes) as usize;
             let (block, unread) = match self.received.remove(&index) {
                 Some(received) => received,
                 None => self.receive(index).map(|block| (block.clone(), block.len()))?,
@@ -237,7 +253,7 @@ impl Blocks {
 
     fn request(&mut self, index: u64) -> JoinHandle<Result<Bytes, Error>> {
         self.requested[index as usize] = true;
-        let range = index * BLOCK_BYTES..self.bytes.min((index + 1) * BLOCK_BYTES);
+        let range = index * self.block_bytes..self.bytes.min((index + 1) * self.block_bytes);
         let store = self.store.clone();
         let object = self.object.clone();
         self.runtime.spawn(async move { store.read_range(&object, range).await })

@@ -137,7 +137,7 @@ pub struct TableInfo {
     /// The file's name. It is empty if the export has [parts](Features::parts).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub file: String,
-    /// The salt of the hash that assigns the keys to parts.
+    /// The salt of the hash that assigns the keys to parts, and to the slices of a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part_salt: Option<u64>,
     /// The number of rows.

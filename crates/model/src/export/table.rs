@@ -148,6 +148,11 @@ impl TableFile {
         })
     }
 
+    /// Returns a file of the same table that has no rows.
+    pub(super) fn emptied(&self) -> Self {
+        Self { file: self.file.clone(), keys: 0..0, rows: 0..0, scales: 0..0, ..*self }
+    }
+
     /// Verifies the result of a binary search for a key: its row, or the keys around the place
     /// where it would be. [`Export::damage`](super::Export::damage) reports a failure.
     #[inline]

@@ -8,7 +8,7 @@ use downpour_checkpoint::repository::Repository;
 use downpour_mlflow::{Origin, Registered, Registry};
 use serde::Serialize;
 
-use super::{BYTES, Destination, Options, Summary, write_to};
+use super::{BYTES, Destination, Options, Parts, Summary, write_to};
 use crate::{Error, Predictor, Result, Scratch};
 
 /// Exports a checkpoint to a destination that is known to be usable. Dropping it removes the files
@@ -104,8 +104,9 @@ impl Exporter {
         };
         let staging = self.destination.staging();
         // A registry gets its files from the staging directory.
-        let shared = Some(&self.destination).filter(|_| self.registry.is_none());
-        Ok((origin, write_to(repository, manifest, &staging, shared, self.options.clone()).await?))
+        let parts =
+            if self.registry.is_none() { Parts::Shared(&self.destination) } else { Parts::All };
+        Ok((origin, write_to(repository, manifest, &staging, parts, self.options.clone()).await?))
     }
 
     async fn register(

@@ -22,7 +22,7 @@ use prost::Message;
 use super::rows::{self, TableRows};
 use super::{BYTES, Options};
 use crate::table::too_large;
-use crate::{Error, Result, RowType, blocking};
+use crate::{Error, Placement, Result, RowType, blocking};
 
 /// A checkpoint of up to this size is exported with one file per table.
 const UNDIVIDED_BYTES_MAX: u64 = 256 << 20;
@@ -188,14 +188,18 @@ impl Converter {
         self.options.advance("read", (self.bytes as f64 * share) as u64, self.bytes, BYTES)
     }
 
-    /// Returns the receipt of a part, and the contents of its files.
-    pub(super) async fn convert(self: &Arc<Self>, number: u32) -> Result<(Receipt, Vec<Bytes>)> {
+    fn empty_part(self: &Arc<Self>, number: u32) -> Part {
         let new = |table: &TablePlan| {
             let row_type = self.row_type.of_table(&table.name, table.decides_ids);
             (TableRows::new(table.dim as usize, row_type), TableReceipt::default())
         };
         let tables = self.plan.tables.iter().map(new).collect();
-        let mut part = Part { converter: self.clone(), number, tables };
+        Part { converter: self.clone(), number, tables }
+    }
+
+    /// Returns the receipt of a part, and the contents of its files.
+    pub(super) async fn convert(self: &Arc<Self>, number: u32) -> Result<(Receipt, Vec<Bytes>)> {
+        let mut part = self.empty_part(number);
         let shards = u64::from(self.chain.last().map_or(0, |manifest| manifest.job.shards));
         let parts = u64::from(self.plan.parts);
         let start = u64::from(number) * shards;
@@ -207,10 +211,18 @@ impl Converter {
         blocking(move || Ok(part.finish())).await
     }
 
-    /// Writes all parts to a local directory.
-    pub(super) async fn write_all(self: &Arc<Self>, directory: &Path) -> Result<Vec<Receipt>> {
+    /// Writes all parts to a local directory. Those that a `placement` does not need stay empty.
+    pub(super) async fn write_all(
+        self: &Arc<Self>,
+        directory: &Path,
+        placement: Option<Placement>,
+    ) -> Result<Vec<Receipt>> {
         let write = |part| async move {
-            let (receipt, contents) = self.convert(part).await?;
+            let is_needed = placement.is_none_or(|own| own.needs(part, self.plan.parts));
+            let (receipt, contents) = match is_needed {
+                true => self.convert(part).await?,
+                false => self.empty_part(part).finish(),
+            };
             for (file, content) in receipt.files.iter().zip(contents) {
                 let path = directory.join(&file.name);
                 blocking(move || std::fs::write(&path, content).map_err(Error::io(&path))).await?;
