@@ -152,7 +152,42 @@ impl Predictor {
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU32;
+
+    use downpour_features::Salt;
+
     use super::*;
+    use crate::TableKeys;
+    use crate::export::Options;
+    use crate::testing::TinyJob;
+
+    #[tokio::test]
+    async fn server_reads_only_its_parts_and_refuses_other_keys() {
+        let directory = tempfile::tempdir().unwrap();
+        let users = Vec::from_iter((0..60_u8).map(|user| (user.to_string(), f32::from(user))));
+        let rows =
+            Vec::from_iter(users.iter().map(|(name, value)| ("user", name.as_str(), *value)));
+        let mut job = TinyJob::new(&directory.path().join("checkpoints"));
+        job.save(&rows, 0.1, false).await;
+        let path = directory.path().join("model");
+        let options = Options { parts: NonZeroU32::new(8), ..Options::default() };
+        job.export(&path, options).await.unwrap();
+        let placement = Placement::new(3, 1, 1).unwrap();
+        let export = Export::open(&path.to_string_lossy()).unwrap();
+        for part in [0, 1, 6, 7] {
+            std::fs::remove_file(path.join(&export.features().parts[part])).unwrap();
+        }
+        let model = Predictor::load_slices(&path.to_string_lossy(), placement).unwrap();
+        let salt = model.table_layouts()[1].salt;
+        for (name, value) in &users {
+            let key = Salt::new("user").key(name.as_bytes());
+            let rows = model.read_rows(&[TableKeys { table: 1, keys: vec![key] }]).await;
+            match placement.slice_of(key, salt) {
+                1 => assert_eq!(rows.unwrap()[0].values, [*value, 0.37]),
+                _ => assert!(matches!(rows, Err(Error::Unavailable(_)))),
+            }
+        }
+    }
 
     #[test]
     fn holders_need_the_file_of_each_of_their_keys() {
