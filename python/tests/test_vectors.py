@@ -104,8 +104,8 @@ def test_the_server_needs_only_one_side(export, tmp_path):
 
 
 @pytest.fixture
-def postgres():
-    """Yields the variables with which `psql` reaches a new database over a Unix socket."""
+def postgres(monkeypatch):
+    """Points `psql` to a new database on a Unix socket, and yields the folder of its programs."""
     try:
         programs = seaweedfs.CACHE / "pgvector" / "bin"
         if not (programs / "postgres").exists():
@@ -125,15 +125,19 @@ def postgres():
                 probe = [programs / "pg_isready", f"--host={folder}/data", "--username=postgres"]
                 eventually(lambda: server.poll() is not None or subprocess.call(probe) == 0)
                 assert server.poll() is None
-                yield f'PATH="$PATH:{programs}" PGHOST={folder}/data PGUSER=postgres'
+                monkeypatch.setenv("PGHOST", f"{folder}/data")
+                monkeypatch.setenv("PGUSER", "postgres")
+                yield programs
             finally:
                 server.terminate()
 
 
 @pytest.mark.full
-def test_pgvector_finds_what_recommend_finds(postgres, tmp_path):
+def test_pgvector_finds_what_recommend_finds(postgres, tmp_path, monkeypatch):
     page = "guides/vector-database.md"
-    scope = run([Block(page, "", 1, "sh", f"export {postgres}\n"), *blocks(page)], tmp_path)
+    monkeypatch.setenv("POSTGRES_PROGRAMS", str(postgres))
+    setup = Block(page, "", 1, "sh", 'PATH="$PATH:$POSTGRES_PROGRAMS"\n')
+    scope = run([setup, *blocks(page)], tmp_path)
     top = pd.read_csv(tmp_path / "project/top.csv")
     found = pd.DataFrame(scope["found"]["items"])
     assert len(top) == 10
