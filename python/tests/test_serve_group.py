@@ -171,7 +171,9 @@ def scores_of_one_server(export: Path, directory: Path) -> tuple[str, list[float
         return infer(address, ROWS)
 
 
-def scores_of_version(trainer: Trainer, location: str, version: str, directory: Path) -> object:
+def scores_of_version(
+    trainer: Trainer, location: str, version: str, directory: Path
+) -> list[float]:
     export = directory / version
     flags = [f"--from={location}", f"--checkpoint={version}", "--rows=int8"]
     run_psctl("export", trainer.job.name, *flags, "--to", export)
@@ -228,10 +230,13 @@ def test_group_equals_one_server_or_answers_503(trainer: Trainer, tmp_path: Path
 
 def test_group_follows_a_job_through_faults(trainer: Trainer, tmp_path: Path) -> None:
     location = f"file://{trainer.export.with_name('checkpoints')}"
-    versions = [json.loads((trainer.export / "features.json").read_text())["checkpoint"]]
+    expected = dict([scores_of_one_server(trainer.export, tmp_path)])
+    versions = list(expected)
 
     def advance(members: Iterable[int], *flags: str) -> None:
         versions.append(trainer.save(location, *flags))
+        # Retention deletes the checkpoint before the test ends.
+        expected[versions[-1]] = scores_of_version(trainer, location, versions[-1], tmp_path)
         group.wait_for(versions[-1], members)
 
     with Group(tmp_path, "--model", trainer.export, "--follow", location) as group:
@@ -252,12 +257,11 @@ def test_group_follows_a_job_through_faults(trainer: Trainer, tmp_path: Path) ->
                 assert group.stop(member, signal.SIGTERM) == 0
                 group.start(member)
                 eventually(lambda own=member: group.is_ready(own))
-            run_psctl("model", "pin", location, "group", "--checkpoint", versions[1])
-            group.wait_for(versions[1])
+            run_psctl("model", "pin", location, "group", "--checkpoint", versions[2])
+            group.wait_for(versions[2])
             run_psctl("model", "promote", location, "group")
             advance(range(SERVERS), "--incremental")
         answers += [group.infer(member) for member in range(SERVERS)]
-    expected = {name: scores_of_version(trainer, location, name, tmp_path) for name in versions}
     assert [answer for answer in answers if answer[1] != expected.get(answer[0])] == []
 
 
@@ -270,7 +274,7 @@ def test_group_follows_a_bucket(store, tmp_path: Path) -> None:
         with Group(tmp_path, "--model", trainer.export, "--follow", location) as group:
             for member in range(SERVERS):
                 group.start(member)
-            for flags in (["--incremental"], []):
+            for flags in ([], ["--incremental"], []):
                 version = trainer.save(location, *flags)
                 group.wait_for(version)
                 expected = (version, scores_of_version(trainer, location, version, tmp_path))
