@@ -272,7 +272,7 @@ class Run:
         if counted is None or self._group is not None or "CUDA error" in str(error):
             return False
         self._step.discard()
-        # Nobody may be there to restart the worker of a stream.
+        # A stream's worker may run unattended, so it retries instead of exiting.
         is_unattended = isinstance(loader.source, Stream) and self._step.has_pushed
         if not (counted == "record" or has_retried or is_unattended):
             return False

@@ -150,7 +150,7 @@ impl Precedence {
             }
             let interval = (waited / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
             std::thread::sleep(interval);
-            // Nobody can train during an evaluation, however long that takes.
+            // An evaluation blocks all workers, so it does not use up the grace period.
             if !is_same_program && !job.session().is_held_back() {
                 grace = grace.saturating_sub(started.elapsed().saturating_sub(waited));
             }

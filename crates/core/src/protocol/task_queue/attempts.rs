@@ -61,8 +61,8 @@ pub struct AttemptReport {
     pub trying: Vec<Suspect>,
     /// What the queue records now.
     pub failed: Vec<Suspect>,
-    /// A task whose untrained rows start anew, because so many have failed that the model must be
-    /// at fault.
+    /// A task for which the queue resets the failure counts of the untrained rows. A worker sets it
+    /// when the failures exceed the limit, which points to the model and not to the records.
     pub acquitted: Option<u64>,
 }
 
