@@ -132,6 +132,17 @@ def test_a_save_waits_for_a_slow_worker(cluster, job, tmp_path, slow_part):
     assert saved_scores(job.name, location, saving.result()) == live_scores(model)
 
 
+def test_a_save_during_a_pause_warns(cluster, job, tmp_path, caplog):
+    model = Annealed()
+    optimizer = still_optimizer(job, model)
+    batch = example()
+    job.export(tmp_path / "start", batch, outputs="logits")
+    for _ in range(4):
+        step(model, optimizer, batch)
+    operator_saves(cluster.address, job.name, tmp_path / "checkpoints")
+    wait_until(lambda: "while this worker paused" in caplog.text)
+
+
 def test_a_worker_without_the_predict_function_withholds(job, tmp_path, caplog):
     location = tmp_path / "checkpoints"
     exported = Annealed()

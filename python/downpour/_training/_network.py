@@ -25,6 +25,8 @@ _DEFERENCE_S = 0.5
 _WATCH_INTERVAL_S = 0.25
 #: That thread claims a request at this look, which is within the 2 s that a checkpoint waits.
 _LOOKS_BEFORE_CLAIM = 4
+#: By this look, the checkpoint has stopped waiting for a claim.
+_LOOKS_UNTIL_MISSED = 10
 #: A step that has just ended has this long to answer a claimed request.
 _STEP_END_S = 1.0
 
@@ -117,7 +119,15 @@ class NetworkChecks:
             is_busy = self._step.is_in_progress or now < self._busy_until
             if self._is_claimed and self._step.is_in_progress:
                 self._busy_until = max(self._busy_until, now + _STEP_END_S)
-            if not is_busy or self._checked_steps == self._step.pushes:
+            is_checked = self._checked_steps == self._step.pushes
+            if not is_busy or is_checked:
+                is_missed = self._is_claimed or self._looks_at_request >= _LOOKS_UNTIL_MISSED
+                if is_missed and not is_checked:
+                    self.warn_once(
+                        f"job {self._session.name!r} saved a checkpoint while this worker paused "
+                        "between steps, so its network was not compared with the model; if the "
+                        "model's Python attributes have changed, call job.save for a current one"
+                    )
                 if self._is_claimed:
                     native.outdate_network_check()
                     self._is_claimed = False
