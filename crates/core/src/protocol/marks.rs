@@ -107,6 +107,14 @@ impl Marks {
         if task < marks.floor { Some(u64::MAX) } else { marks.rows.get(&task).copied() }
     }
 
+    /// Returns true if `task` has no mark, and may have lost one to [`MARKS_MAX`].
+    #[must_use]
+    pub fn may_have_forgotten(&self, run: u64, task: u64) -> bool {
+        let Some(marks) = self.of_run(run) else { return false };
+        // The half of the marks that follows a dropped one never shrinks.
+        self.applied_rows(run, task).is_none() && marks.rows.range(task..).count() >= MARKS_MAX / 2
+    }
+
     /// Returns the marks of a run, if any of its steps has been applied.
     #[must_use]
     pub fn of_run(&self, run: u64) -> Option<&RunMarks> {
@@ -269,5 +277,8 @@ mod tests {
         (1..=last).for_each(|task| marks.record(&step(99, task, 1)));
         assert_eq!((marks.0.len(), marks.0[RUNS_MAX - 1].rows.len()), (RUNS_MAX, MARKS_MAX));
         assert!(marks.contains(&step(99, 0, 1)) && marks.contains(&step(99, last, 1)));
+        let dropped = (0..=last).filter(|&task| !marks.contains(&step(99, task, 1)));
+        assert_eq!(dropped.filter(|&task| marks.may_have_forgotten(99, task)).count(), 11);
+        assert!(!marks.may_have_forgotten(99, 0) && !marks.may_have_forgotten(99, last + 1));
     }
 }
