@@ -5,16 +5,21 @@
 
 #[cfg(target_os = "linux")]
 mod linux;
+mod reads;
 
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::net::{SocketAddrV4, TcpListener, UdpSocket};
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit};
+
+pub use self::reads::{BLOCK_BYTES, Read, aligned_buffer};
 
 /// Returns the platform of this process.
 #[must_use]
@@ -72,6 +77,17 @@ pub trait Platform: Sync {
 
     /// Hints that a file's modified pages should be written, and its others evicted from the cache.
     fn evict_file(&self, _file: &File) {}
+
+    /// Opens `file` again for reads that bypass the page cache, if its file system has those. They
+    /// must be aligned to [`BLOCK_BYTES`].
+    fn reopen_uncached(&self, _file: &File) -> Option<File> {
+        None
+    }
+
+    /// Makes all `reads` at once. Returns the number of bytes or the error of each.
+    fn read_together(&self, reads: &mut [Read<'_>]) -> Vec<io::Result<usize>> {
+        reads::read_on_threads(reads)
+    }
 
     /// Closes a TCP connection once data has been unacknowledged for `timeout`, if the system can.
     fn set_tcp_timeout(&self, _socket: BorrowedFd<'_>, _timeout: Duration) -> io::Result<()> {
@@ -144,6 +160,14 @@ pub fn will_need<T>(mapped: &[T]) {
     let length = offset + size_of_val(mapped);
     // SAFETY: This advice changes no memory. If it fails, the pages are read when they are used.
     unsafe { libc::madvise(start.wrapping_byte_sub(offset), length, libc::MADV_WILLNEED) };
+}
+
+/// Returns true if few enough files were open before `file` that it may stay open as a mere aid.
+#[must_use]
+pub fn is_spare(file: &File) -> bool {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    // A new descriptor has the lowest number that is free.
+    u64::from(file.as_raw_fd().cast_unsigned()) < limit / 4
 }
 
 /// Returns the bytes of memory that this process may use: the machine's, or its cgroup's limit.

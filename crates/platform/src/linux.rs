@@ -1,9 +1,13 @@
 //! The calls of Linux.
 
+#[cfg(target_env = "gnu")]
+mod aio;
+
 use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddrV4;
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -66,6 +70,17 @@ impl Platform for Linux {
 
     fn evict_file(&self, file: &File) {
         _ = fadvise(file, 0, None, Advice::DontNeed);
+    }
+
+    fn reopen_uncached(&self, file: &File) -> Option<File> {
+        // This path also reaches a file that has no name.
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        File::options().read(true).custom_flags(libc::O_DIRECT).open(path).ok()
+    }
+
+    #[cfg(target_env = "gnu")]
+    fn read_together(&self, reads: &mut [crate::Read<'_>]) -> Vec<io::Result<usize>> {
+        aio::read_together(reads)
     }
 
     fn set_tcp_timeout(&self, socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {

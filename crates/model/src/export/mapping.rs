@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use downpour_platform::{is_spare, platform};
 use memmap2::{Advice, Mmap};
 use safetensors::{Dtype, SafeTensors};
 
@@ -36,7 +37,9 @@ pub(super) type Tensors = HashMap<String, (Dtype, Vec<usize>, Range<usize>)>;
 
 pub(super) struct Mapping {
     pub(super) bytes: Mmap,
-    name: String,
+    /// The same file, for reads that bypass the page cache.
+    pub(super) uncached: Option<File>,
+    pub(super) name: String,
     checksums_start: usize,
     /// One bit for each page. It is empty if the file has no checksums.
     verified: Vec<AtomicU64>,
@@ -66,7 +69,9 @@ impl Mapping {
             return Err(format!("{CHECKSUMS} does not cover the file"));
         }
         let verified = (0..pages.div_ceil(64)).map(|_| AtomicU64::new(0)).collect();
-        let mapping = Self { bytes, name, checksums_start: checksums.start, verified, damage };
+        let uncached = platform().reopen_uncached(file).filter(is_spare);
+        let checksums_start = checksums.start;
+        let mapping = Self { bytes, uncached, name, checksums_start, verified, damage };
         mapping.verify(0..tensors.values().map(|(.., range)| range.start).min().unwrap_or(0));
         Ok((mapping.into(), tensors))
     }
@@ -88,12 +93,22 @@ impl Mapping {
 
     #[cold]
     fn verify_page(&self, page: usize) {
-        let (covered, checksums) = self.bytes.split_at(self.checksums_start);
-        let found = covered.chunks(CHECKED_BYTES).nth(page).map(crc32fast::hash);
-        if found == checksums.as_chunks().0.get(page).copied().map(u32::from_le_bytes) {
+        let bytes = self.bytes.get(page * CHECKED_BYTES..).unwrap_or_default();
+        if self.verify_copy(page, bytes) {
             self.verified[page / 64].fetch_or(1 << (page % 64), Ordering::Relaxed);
-        } else {
+        }
+    }
+
+    /// Returns true if `bytes` start with an intact copy of `page`, and else records the damage.
+    #[inline]
+    pub(super) fn verify_copy(&self, page: usize, bytes: &[u8]) -> bool {
+        let length = self.checksums_start.saturating_sub(page * CHECKED_BYTES).min(CHECKED_BYTES);
+        let found = bytes.get(..length).map(|bytes| crc32fast::hash(bytes).to_le_bytes());
+        let expected = self.bytes[self.checksums_start..].as_chunks().0.get(page);
+        let is_intact = found.is_some() && found.as_ref() == expected;
+        if !is_intact {
             _ = self.damage.0.set(self.name.clone());
         }
+        is_intact
     }
 }

@@ -6,13 +6,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use downpour_core::model::item_set;
+use downpour_platform::{BLOCK_BYTES, Read, aligned_buffer, platform, will_need};
 use half::f16;
 use half::slice::HalfFloatSliceExt as _;
 use memmap2::Advice;
 use safetensors::Dtype;
 use serde::{Deserialize, Serialize};
 
-use super::mapping::{Mapping, Tensors};
+use super::mapping::{CHECKED_BYTES, Mapping, Tensors};
+use crate::Error;
+
+/// The size of the blocks that [`TableFile::read_together`] reads at once.
+const READ_BYTES_MAX: usize = 512 << 10;
 
 /// How an export stores the rows of its tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -157,19 +162,108 @@ impl TableFile {
     /// where it would be. [`Export::damage`](super::Export::damage) reports a failure.
     #[inline]
     pub fn verify(&self, found: Result<usize, usize>) {
-        if !self.file.has_checksums() {
-            return;
-        }
-        let verify = |tensor: &Range<usize>, items: Range<usize>, bytes: usize| {
-            let offset = |item| tensor.end.min(tensor.start + item * bytes);
-            self.file.verify(offset(items.start)..offset(items.end));
-        };
         let (Ok(index) | Err(index)) = found;
-        verify(&self.keys, index.saturating_sub(1)..index + 1, 8);
-        if found.is_ok() {
-            verify(&self.rows, index..index + 1, self.dim * self.row_type.element().1);
-            verify(&self.scales, index..index + 1, 8);
+        self.verify_keys(index);
+        if found.is_ok() && self.file.has_checksums() {
+            self.file.verify(self.row_range(index));
+            self.verify_items(&self.scales, index..index + 1);
         }
+    }
+
+    /// Verifies the keys on which a search that has ended at `index` depends.
+    #[inline]
+    pub fn verify_keys(&self, index: usize) {
+        self.verify_items(&self.keys, index.saturating_sub(1)..index + 1);
+    }
+
+    /// Verifies some items of a tensor whose items have 8 bytes.
+    #[inline]
+    fn verify_items(&self, tensor: &Range<usize>, items: Range<usize>) {
+        if self.file.has_checksums() {
+            let offset = |item: usize| tensor.end.min(tensor.start + item * 8);
+            self.file.verify(offset(items.start)..offset(items.end));
+        }
+    }
+
+    #[inline]
+    fn row_range(&self, index: usize) -> Range<usize> {
+        let bytes = self.dim * self.row_type.element().1;
+        let start = self.rows.start + index * bytes;
+        start..start + bytes
+    }
+
+    /// Reads and verifies `rows`, which are files and indexes, so that the disk works on many at
+    /// once. Calls `write` with the position of each in `rows`, and its values.
+    ///
+    /// The rows bypass the page cache where that is possible. Their pages would cost more CPU time
+    /// than the reads, and would evict those of the keys.
+    ///
+    /// # Errors
+    /// Fails if the disk does. [`Export::damage`](super::Export::damage) reports a wrong checksum.
+    #[inline]
+    pub fn read_together(
+        rows: &[(&Self, usize)],
+        mut write: impl FnMut(usize, &[f32]),
+    ) -> crate::Result<()> {
+        const { assert!(BLOCK_BYTES == CHECKED_BYTES) };
+        let mut uncached = Vec::new();
+        for (position, &(table, index)) in rows.iter().enumerate() {
+            will_need(table.scale(index).map(std::slice::from_ref).unwrap_or_default());
+            let Range { start, end } = table.row_range(index);
+            let blocks = start - start % BLOCK_BYTES..end.next_multiple_of(BLOCK_BYTES);
+            match &table.file.uncached {
+                Some(file) => uncached.push((position, file, blocks)),
+                None => will_need(table.bytes(index)),
+            }
+        }
+        let mut values = Vec::new();
+        let mut decode = |position: usize, bytes: &[u8]| {
+            let (table, index) = rows[position];
+            table.verify_items(&table.scales, index..index + 1);
+            values.resize(table.dim, 0.0);
+            let scale = table.scale(index).copied().unwrap_or_default();
+            table.row_type.decode(bytes, scale, &mut values);
+            write(position, &values);
+        };
+        let mut storage = Vec::new();
+        let largest = uncached.iter().map(|(_, _, blocks)| blocks.len()).max();
+        let count = READ_BYTES_MAX.div_ceil(largest.unwrap_or(1).max(1));
+        for chunk in uncached.chunks(count) {
+            let bytes = chunk.iter().map(|(_, _, blocks)| blocks.len()).sum();
+            let mut free = aligned_buffer(&mut storage, bytes);
+            let mut reads = Vec::with_capacity(chunk.len());
+            for (_, file, blocks) in chunk {
+                let buffer = free.split_off_mut(..blocks.len()).unwrap_or_default();
+                reads.push(Read { file, offset: blocks.start as u64, buffer });
+            }
+            let results = platform().read_together(&mut reads);
+            for (((position, _, blocks), read), result) in chunk.iter().zip(reads).zip(results) {
+                let (table, index) = rows[*position];
+                let bytes = result.map_err(Error::io(&table.file.name))?;
+                decode(*position, table.row_in(index, blocks.start, &read.buffer[..bytes])?);
+            }
+        }
+        for (position, &(table, index)) in rows.iter().enumerate() {
+            if table.file.uncached.is_none() {
+                table.verify(Ok(index));
+                decode(position, table.bytes(index));
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies `blocks`, which are a copy of the file from `offset`, and returns a row of them.
+    #[inline]
+    fn row_in<'a>(&self, index: usize, offset: usize, blocks: &'a [u8]) -> crate::Result<&'a [u8]> {
+        if self.file.has_checksums() {
+            for (page, bytes) in (offset / CHECKED_BYTES..).zip(blocks.chunks(CHECKED_BYTES)) {
+                self.file.verify_copy(page, bytes);
+            }
+        }
+        let Range { start, end } = self.row_range(index);
+        let problem = "the file has become shorter; copy or export the model again";
+        let row = blocks.get(start - offset..end - offset);
+        row.ok_or_else(|| Error::invalid(&self.file.name, problem))
     }
 
     /// Tells the operating system that the rows will be read in order.
@@ -188,8 +282,7 @@ impl TableFile {
     #[inline]
     #[must_use]
     pub fn bytes(&self, index: usize) -> &[u8] {
-        let bytes = self.dim * self.row_type.element().1;
-        &self.file.bytes[self.rows.start + index * bytes..][..bytes]
+        &self.file.bytes[self.row_range(index)]
     }
 
     /// Returns the scale and the offset of the row of `keys()[index]`, if it has 8-bit values.

@@ -1,7 +1,7 @@
 //! Reads many rows at once: from memory if they are there, and otherwise together from disk.
 //!
-//! A page fault waits for one page at a time. So each step of the search first announces its pages
-//! for all keys, which lets the disk work on them in parallel.
+//! A page fault waits for one page at a time. So each step of the search among the mapped keys
+//! first announces its pages for all keys, which lets the disk work on them in parallel.
 
 use downpour_model::export::TableFile;
 use downpour_platform::will_need;
@@ -67,7 +67,7 @@ pub(crate) async fn read(tables: &[Table], wanted: &[TableKeys]) -> Result<Vec<T
         }
         let read = move || {
             for chunk in misses.chunks(KEYS_MAX) {
-                read_from_disk(&own_tables, chunk, &mut answers);
+                read_from_disk(&own_tables, chunk, &mut answers)?;
             }
             Ok(answers)
         };
@@ -104,7 +104,7 @@ fn read_from_memory(tables: &[Table], wanted: &[TableKeys]) -> (Vec<Answer>, Vec
 }
 
 /// `tables` has the table of each answer.
-fn read_from_disk(tables: &[Table], misses: &[Miss], answers: &mut [Answer]) {
+fn read_from_disk(tables: &[Table], misses: &[Miss], answers: &mut [Answer]) -> Result<()> {
     let mut searches: Vec<(&[u64], u64, usize)> = Vec::new();
     for miss in misses {
         let table = &tables[miss.answer];
@@ -121,31 +121,39 @@ fn read_from_disk(tables: &[Table], misses: &[Miss], answers: &mut [Answer]) {
             will_need(&keys[near]);
         }
     }
+    // Spilled rows have no checksums, and are read through the page cache.
+    let mut spilled = Vec::new();
+    let mut exported = Vec::new();
+    let mut rows = Vec::new();
     for miss in misses {
-        announce_row(&tables[miss.answer], miss.key);
+        let table = &tables[miss.answer];
+        if let Some(floats) = table.spilled.iter().rev().find_map(|file| file.floats_of(miss.key)) {
+            will_need(floats);
+            spilled.push(miss);
+        } else if let Some(file) = table.file_of(miss.key) {
+            let found = position(file.keys(), miss.key);
+            let (Ok(index) | Err(index)) = found;
+            file.verify_keys(index);
+            if found.is_ok() {
+                exported.push(miss);
+                rows.push((file, index));
+            }
+        }
+    }
+    TableFile::read_together(&rows, |position, values| {
+        let Miss { answer, index, .. } = *exported[position];
+        answers[answer].set(index, Row::Changed(values));
+    })?;
+    for &Miss { key, answer, index } in spilled {
+        answers[answer].set(index, tables[answer].find(key));
     }
     for &Miss { key, answer, index } in misses {
-        let table = &tables[answer];
-        let answer = &mut answers[answer];
-        answer.set(index, table.find(key));
         // A damaged row gets here too, but by then the whole model refuses to answer.
-        if let Some(cache) = &table.cache {
+        if let Some(cache) = &tables[answer].cache {
+            let answer = &mut answers[answer];
             let is_found = answer.found[index];
             cache.insert(key, is_found, answer.row(index));
         }
     }
-}
-
-fn announce_row(table: &Table, key: u64) {
-    for spilled in table.spilled.iter().rev() {
-        if let Ok(index) = position(spilled.keys(), key) {
-            return will_need(spilled.floats(index));
-        }
-    }
-    if let Some(file) = table.file_of(key)
-        && let Ok(index) = position(file.keys(), key)
-    {
-        will_need(file.bytes(index));
-        will_need(file.scale(index).map(std::slice::from_ref).unwrap_or_default());
-    }
+    Ok(())
 }

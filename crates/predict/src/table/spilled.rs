@@ -67,7 +67,12 @@ impl Spilled {
         bytemuck::cast_slice(&self.keys)
     }
 
-    pub(super) fn floats(&self, index: usize) -> &[f32] {
+    /// Returns the stored floats of `key` without reading them.
+    pub(super) fn floats_of(&self, key: u64) -> Option<&[f32]> {
+        position(self.keys(), key).ok().map(|index| self.floats(index))
+    }
+
+    fn floats(&self, index: usize) -> &[f32] {
         &bytemuck::cast_slice(&self.rows)[index * self.dim..][..self.dim]
     }
 
