@@ -193,7 +193,7 @@ def trainer(
 def test_group_equals_one_server_or_answers_503(trainer: Trainer, tmp_path: Path) -> None:
     expected = scores_of_one_server(trainer.export, tmp_path)
     cert, key = certificate(tmp_path, "server")
-    (tmp_path / "tokens").write_text("secret\n")
+    (tmp_path / "tokens").write_text("secret\npeer private\n")
     security = [f"--tls-{name}={cert}" for name in ("cert", "client-ca", "peer-ca")]
     security += [f"--tls-key={key}", f"--token-file={tmp_path / 'tokens'}"]
     with Group(tmp_path, "--model", trainer.export, *security) as group:
@@ -202,7 +202,13 @@ def test_group_equals_one_server_or_answers_503(trainer: Trainer, tmp_path: Path
         group.start(0)
         eventually(lambda: group.is_ready(0))
         assert group.call(0, "/peer/rows", b"")[0] == 401
+        group.headers = {"Authorization": "Bearer private"}
+        assert group.call(0, "/peer/rows", b"")[0] == 409
+        assert group.infer(0)[0] == "401"
         group.headers = {"Authorization": "Bearer secret"}
+        assert [group.call(0, f"/peer/{route}", b"")[0] for route in ("rows", "status")] == [
+            401
+        ] * 2
         status, error = group.infer(0)
         assert status == "503" and "waiting for slice 2" in error
 

@@ -11,7 +11,7 @@ mod sharing;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -37,6 +37,7 @@ use self::cost::Uncounted;
 use self::deciding::{Reader, Selection};
 pub use self::destination::{Destination, Interruptible};
 pub use self::exporter::{Exported, Exporter};
+pub(crate) use self::parts::UNDIVIDED_BYTES_MAX;
 use self::parts::{Converter, Counts, Plan, Receipt, TablePlan};
 pub use self::sharing::assist;
 use crate::onnx::proto::TensorProto;
@@ -221,8 +222,8 @@ async fn write_to(
         parts: options.parts.map_or_else(|| parts::count(bytes, manifest.job.shards), u32::from),
         tables: Vec::new(),
     };
-    if matches!(written, Parts::Of(_)) {
-        plan.parts = plan.parts.max(manifest.job.shards);
+    if let Parts::Of(placement) = written {
+        plan.parts = plan.parts.max(manifest.job.shards).max(placement.servers());
     }
     let tables = plan_tables(&manifest, &mut plan);
     let frozen = manifest
@@ -237,6 +238,7 @@ async fn write_to(
         seed: manifest.job.seed,
         unseen: Unseen::Initial,
         row_type: RowType::F32,
+        dropped_rows: None,
         tables,
         parts: Vec::new(),
         frozen: frozen.collect(),
@@ -415,6 +417,7 @@ impl Staged {
         let Options { rows, unseen, min_count, .. } = self.options;
         self.features.row_type = rows;
         self.features.unseen = unseen;
+        self.features.dropped_rows = NonZeroU64::new(self.summary.dropped_rows);
         let is_lossy = rows != RowType::F32 || min_count > 0 || unseen != Unseen::Initial;
         if let (Some(exact), Some(mut data)) = (exact, self.data.take()) {
             self.summary.warnings.extend(data.correct_for_sampling(&exact, &self.options)?);

@@ -131,9 +131,20 @@ impl Follower {
 
     /// Follows only the slices of one server of a group. A base must come from
     /// [`Predictor::load_slices`] with the same placement.
-    #[must_use]
-    pub fn in_group(self, placement: Placement, connect: Connect) -> Self {
-        Self { group: Some((placement, connect)), ..self }
+    ///
+    /// # Errors
+    /// Fails if the base lacks rare rows. A server gets them back when it converts a checkpoint, so
+    /// the copies of a slice would differ.
+    pub fn in_group(self, placement: Placement, connect: Connect) -> Result<Self> {
+        if let Some(rows) = self.current.as_ref().and_then(|base| base.shared.features.dropped_rows)
+        {
+            let problem = format!(
+                "it lacks {rows} rare rows that the checkpoints have, so the servers of a group \
+                 would disagree about them; export it without --min-count, or leave out --follow"
+            );
+            return Err(Error::model(format!("the export of job {:?}", self.job), problem));
+        }
+        Ok(Self { group: Some((placement, connect)), ..self })
     }
 
     /// Sets what the next polls know about the other servers of the group.
@@ -272,7 +283,8 @@ impl Follower {
     /// Returns the checkpoints of `life` that the peers have and this server lacks.
     fn preferred(&self, life: &str) -> Vec<CheckpointName> {
         let names = self.pace.preferred.iter().filter_map(|version| {
-            CheckpointName::new(version.strip_prefix(life)?.strip_prefix('/')?).ok()
+            let (name, _) = version.strip_prefix(life)?.strip_prefix('/')?.split_once('/')?;
+            CheckpointName::new(name).ok()
         });
         names.filter(|name| !self.has(name)).collect()
     }

@@ -10,6 +10,7 @@ use downpour_core::hash::fnv1a;
 use downpour_core::routing::shard_of;
 use downpour_model::export::Export;
 
+use crate::export::UNDIVIDED_BYTES_MAX;
 use crate::{Error, Predictor, Result};
 
 /// The place of one server in its group. Server i holds slice i and the next `copies - 1` slices.
@@ -94,6 +95,19 @@ impl Placement {
             index * servers < (slice + 1) * count && slice * count < (index + 1) * servers
         })
     }
+
+    /// Explains why the group cannot divide an export, if it cannot. A small export has one part,
+    /// and costs little to read whole.
+    fn obstacle(self, parts: u32, bytes: u64) -> Option<String> {
+        let Self { servers, copies, .. } = self;
+        (bytes > UNDIVIDED_BYTES_MAX && parts < servers && copies < servers).then(|| {
+            format!(
+                "the export has fewer parts ({parts}) than the group has servers ({servers}), so \
+                 each would store far more than its slices; give the job more shards with `psctl \
+                 job reshard` and export it again, or use fewer servers"
+            )
+        })
+    }
 }
 
 impl Predictor {
@@ -101,7 +115,8 @@ impl Predictor {
     /// The model scores once it has a [source](Predictor::with_source) of the other rows.
     ///
     /// # Errors
-    /// Fails as [`Predictor::load`] does, or if the export does not say how its keys are divided.
+    /// Fails as [`Predictor::load`] does, if the export does not say how its keys are divided, or
+    /// if it is large and has fewer parts than the group has servers.
     pub fn load_slices(path: &str, placement: Placement) -> Result<Self> {
         let mut export = Export::open(path)?;
         if export.features().tables.values().any(|table| table.part_salt.is_none()) {
@@ -109,6 +124,10 @@ impl Predictor {
             return Err(Error::model(export.name(), problem));
         }
         let parts = export.parts() as u32;
+        let bytes = export.features().files.values().map(|file| file.bytes);
+        if let Some(problem) = placement.obstacle(parts, bytes.fold(0, u64::saturating_add)) {
+            return Err(Error::model(export.name(), problem));
+        }
         export.keep_parts(|part| placement.needs(part as u32, parts));
         let mut model = Self::load_export(&export)?;
         let layouts = model.table_layouts();
@@ -130,10 +149,21 @@ impl Predictor {
             .collect()
     }
 
-    /// Returns `LIFE/CHECKPOINT`, which names this version among all lives of its job.
+    /// Returns `LIFE/CHECKPOINT/FORMAT`, which is equal only for versions that have the same rows.
+    ///
+    /// `FORMAT` is a hash of what the export adds to the checkpoint: the order of the tables, how
+    /// each is rounded and divided, and the number of rows that were dropped.
     #[must_use]
     pub fn qualified_version(&self) -> String {
-        format!("{}/{}", self.shared.features.life, self.version)
+        let features = &self.shared.features;
+        let dropped_rows = features.dropped_rows.map_or(0, u64::from);
+        let mut format = fnv1a(0, &dropped_rows.to_le_bytes());
+        for (name, table) in &features.tables {
+            let (_, element_bytes) = features.row_type.of_table(name, table.decides_ids).element();
+            let salt = table.part_salt.unwrap_or(0);
+            format = fnv1a(format, format!("{name}/{element_bytes}/{salt}/").as_bytes());
+        }
+        format!("{}/{}/{format:016x}", features.life, self.version)
     }
 
     /// Returns how rows are stored, and what unseen keys get. All later versions keep both.
@@ -157,9 +187,9 @@ mod tests {
     use downpour_features::Salt;
 
     use super::*;
-    use crate::TableKeys;
     use crate::export::Options;
     use crate::testing::TinyJob;
+    use crate::{RowType, TableKeys};
 
     #[tokio::test]
     async fn server_reads_only_its_parts_and_refuses_other_keys() {
@@ -187,6 +217,31 @@ mod tests {
                 _ => assert!(matches!(rows, Err(Error::Unavailable(_)))),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn versions_with_other_rows_have_other_names() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut job = TinyJob::new(&directory.path().join("checkpoints"));
+        job.save(crate::testing::ROWS, 0.1, false).await;
+        let mut names = Vec::new();
+        for (rows, parts) in [(RowType::F32, 1), (RowType::F32, 4), (RowType::Int8, 1)] {
+            let path = directory.path().join(names.len().to_string());
+            let options = Options { rows, parts: NonZeroU32::new(parts), ..Options::default() };
+            job.export(&path, options).await.unwrap();
+            names.push(Predictor::load(&path.to_string_lossy()).unwrap().qualified_version());
+        }
+        assert_eq!(names[0], names[1]);
+        assert_ne!(names[0], names[2]);
+    }
+
+    #[test]
+    fn large_export_needs_a_part_for_each_server() {
+        let placement = Placement::new(6, 2, 0).unwrap();
+        assert!(placement.obstacle(1, 1 << 30).unwrap().contains("psctl job reshard"));
+        assert_eq!(placement.obstacle(6, 1 << 30), None);
+        assert_eq!(placement.obstacle(1, UNDIVIDED_BYTES_MAX), None);
+        assert_eq!(Placement::new(2, 2, 0).unwrap().obstacle(1, 1 << 30), None);
     }
 
     #[test]

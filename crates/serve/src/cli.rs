@@ -182,7 +182,7 @@ async fn follow(
         let follower = follower.with_context(|| format!("cannot follow job {job:?} in {uri}"))?;
         let mut follower = follower.with_channel(&config.channel);
         if let Some(group) = &server.group {
-            follower = follower.in_group(group.placement(), group.connect(position));
+            follower = follower.in_group(group.placement(), group.connect(position))?;
         }
         // The first poll reports the same error.
         _ = follower.read_channel().await;

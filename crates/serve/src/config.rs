@@ -142,7 +142,8 @@ pub(crate) struct Config {
     #[arg(long, value_name = "FILE")]
     pub(crate) tls_peer_ca: Option<PathBuf>,
 
-    /// File with one bearer token per line. Requests other than health checks must have one
+    /// File with one bearer token per line. Requests other than health checks must have one. The
+    /// servers of a group call each other with that of a line `peer TOKEN`
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     #[command(flatten)]
@@ -232,6 +233,12 @@ impl Config {
                 (!has_copies, "copies", "must be from 1 to the number of --peers"),
                 (cert && !peer_ca, "tls_peer_ca", "is required with --peers and --tls-cert"),
                 (peer_ca && !cert, "tls_peer_ca", "needs --tls-cert"),
+                (
+                    self.tls_client_ca.is_some() && self.token_file.is_none(),
+                    "token_file",
+                    "is required with --peers and --tls-client-ca, so that clients cannot read \
+                     rows; put a line `peer TOKEN` in it",
+                ),
                 (
                     !self.catalog.is_empty(),
                     "catalog",

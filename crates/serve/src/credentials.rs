@@ -17,8 +17,16 @@ pub(crate) type Contents = Vec<Option<Vec<u8>>>;
 pub(crate) struct Credentials {
     pub(crate) tls: Option<TlsAcceptor>,
     pub(crate) peer_tls: Option<TlsConnector>,
-    /// Empty if clients need no token.
-    tokens: Vec<String>,
+    /// `None` without `--token-file`.
+    tokens: Option<Tokens>,
+}
+
+/// The lines of `--token-file`. Peers have their own tokens, because they may read raw rows.
+#[derive(Debug, Default)]
+struct Tokens {
+    /// Empty if the certificate of a client is enough.
+    clients: Vec<String>,
+    peers: Vec<String>,
 }
 
 impl Credentials {
@@ -26,19 +34,19 @@ impl Credentials {
         let files = config.tls_cert.as_ref().zip(config.tls_key.as_ref());
         let tls =
             files.map(|(cert, key)| tls::acceptor(cert, key, config.tls_client_ca.as_deref()));
-        let tokens = config.token_file.as_deref().map(read_tokens).transpose()?;
+        let tokens = config.token_file.as_deref().map(|path| read_tokens(path, config));
         let peer_files = files.zip(config.tls_peer_ca.as_ref());
         let peer_tls = peer_files.map(|((cert, key), peer_ca)| tls::connector(cert, key, peer_ca));
         Ok(Self {
             tls: tls.transpose()?,
             peer_tls: peer_tls.transpose()?,
-            tokens: tokens.unwrap_or_default(),
+            tokens: tokens.transpose()?,
         })
     }
 
     /// Returns the token that this server sends to its peers.
     pub(crate) fn peer_token(&self) -> Option<&str> {
-        self.tokens.first().map(String::as_str)
+        self.tokens.as_ref()?.peers.first().map(String::as_str)
     }
 
     /// Reads the files, to notice a change. Kubernetes swaps links, so their times do not tell.
@@ -54,30 +62,82 @@ impl Credentials {
     }
 
     pub(crate) fn check_token(&self, headers: &HeaderMap) -> Result<()> {
-        let given = || {
-            let (scheme, token) =
-                headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-            scheme.eq_ignore_ascii_case("bearer").then_some(token.trim().as_bytes())
-        };
-        let is_known = |given| self.tokens.iter().any(|token| token.as_bytes().ct_eq(given).into());
-        if self.tokens.is_empty() || given().is_some_and(is_known) {
+        let clients = self.tokens.as_ref().map(|tokens| &tokens.clients);
+        if clients.is_none_or(|tokens| tokens.is_empty() || has_token(headers, tokens)) {
             return Ok(());
         }
         let message =
             "the request has no valid token; send the header `Authorization: Bearer TOKEN`";
         Err(Error::new(StatusCode::UNAUTHORIZED, message))
     }
+
+    pub(crate) fn check_peer_token(&self, headers: &HeaderMap) -> Result<()> {
+        if self.tokens.as_ref().is_none_or(|tokens| has_token(headers, &tokens.peers)) {
+            return Ok(());
+        }
+        let message = "the request has no valid token of a peer; give all servers of the group the \
+            same line `peer TOKEN` in --token-file";
+        Err(Error::new(StatusCode::UNAUTHORIZED, message))
+    }
 }
 
-fn read_tokens(path: &Path) -> anyhow::Result<Vec<String>> {
+fn has_token(headers: &HeaderMap, tokens: &[String]) -> bool {
+    let given = || {
+        let (scheme, token) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then_some(token.trim().as_bytes())
+    };
+    given().is_some_and(|given| tokens.iter().any(|token| token.as_bytes().ct_eq(given).into()))
+}
+
+fn read_tokens(path: &Path, config: &Config) -> anyhow::Result<Tokens> {
     let file = format!("{} (--token-file)", path.display());
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {file}"))?;
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let tokens = Vec::from_iter(lines.map(String::from));
-    let is_token = |token: &String| token.bytes().all(|byte| byte.is_ascii_graphic());
+    parse_tokens(&text, &file, config)
+}
+
+fn parse_tokens(text: &str, file: &str, config: &Config) -> anyhow::Result<Tokens> {
+    let mut tokens = Tokens::default();
+    for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        match line.strip_prefix("peer ") {
+            Some(token) => tokens.peers.push(token.trim().into()),
+            None => tokens.clients.push(line.into()),
+        }
+    }
+    let Tokens { clients, peers } = &tokens;
+    // `peer` alone is a line whose token a script has failed to fill in.
+    let is_token =
+        |token: &String| token != "peer" && token.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_closed = !clients.is_empty() || (config.tls_client_ca.is_some() && !peers.is_empty());
     ensure!(
-        !tokens.is_empty() && tokens.iter().all(is_token),
-        "{file} must have one token on each line, of ASCII characters and without spaces"
+        is_closed && clients.iter().chain(peers).all(is_token),
+        "{file} must have one token on each line, of ASCII characters and without spaces, and at \
+         least one of them for clients"
+    );
+    ensure!(
+        config.peers.is_empty() || !peers.is_empty(),
+        "{file} has no token for --peers; add a line `peer TOKEN` with a token that no client has"
+    );
+    ensure!(
+        !peers.iter().any(|token| clients.contains(token)),
+        "{file} has the same token for clients and peers; give the peers their own"
     );
     Ok(tokens)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_needs_a_token_that_no_client_has() {
+        let group = Config { peers: vec!["a:1".into()], ..Config::default() };
+        let tokens = parse_tokens("one\npeer two\npeer three\n", "file", &group).unwrap();
+        assert_eq!(tokens.clients, ["one"]);
+        assert_eq!(tokens.peers, ["two", "three"]);
+        for text in ["", "one", "peer two", "one\npeer one", "peer \npeer two", "one\npeer t w"] {
+            assert!(parse_tokens(text, "file", &group).is_err(), "{text:?}");
+        }
+        let with_certificates = Config { tls_client_ca: Some("ca.pem".into()), ..group };
+        assert!(parse_tokens("peer two", "file", &with_certificates).is_ok());
+    }
 }

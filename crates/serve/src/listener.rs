@@ -35,6 +35,9 @@ const OPEN_ROUTES: [&str; 4] = [
     "/inference.GRPCInferenceService/ServerReady",
 ];
 
+/// The prefix of the routes that only the servers of a group may call.
+const PEER_ROUTES: &str = "/peer/";
+
 /// Time that a closing connection gets to deliver its last response.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -170,7 +173,11 @@ async fn respond(
     let is_grpc =
         content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     let server = &connection.batcher.server;
-    let refusal = server.credentials.load().check_token(&head.headers).err();
+    let is_from_peer = head.uri.path().starts_with(PEER_ROUTES);
+    let refusal = match is_from_peer {
+        true => server.credentials.load().check_peer_token(&head.headers).err(),
+        false => server.credentials.load().check_token(&head.headers).err(),
+    };
     if let Some(error) = refusal.filter(|_| !OPEN_ROUTES.contains(&head.uri.path())) {
         server.metrics.unauthorized.inc();
         transport::discard(server, body);

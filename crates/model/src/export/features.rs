@@ -1,6 +1,7 @@
 //! The contents of `features.json` (docs/reference/export-format.md).
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::Projection;
@@ -86,6 +87,9 @@ pub struct Features {
     pub unseen: Unseen,
     /// How the tables store their rows.
     pub row_type: RowType,
+    /// The number of rare rows that the checkpoint has and the export lacks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dropped_rows: Option<NonZeroU64>,
     /// The embedding tables, by name.
     pub tables: BTreeMap<String, TableInfo>,
     /// The files of a large model, each with a range of the hashes of all tables.

@@ -25,7 +25,7 @@ use crate::table::too_large;
 use crate::{Error, Placement, Result, RowType, blocking};
 
 /// A checkpoint of up to this size is exported with one file per table.
-const UNDIVIDED_BYTES_MAX: u64 = 256 << 20;
+pub(crate) const UNDIVIDED_BYTES_MAX: u64 = 256 << 20;
 /// The share of a checkpoint that a part should have at least.
 const PART_BYTES: u64 = 32 << 20;
 /// The share of a checkpoint that is converted at once. A larger shard is read several times.

@@ -119,7 +119,7 @@ pub struct RowsRequest {
     /// The model's position in [`Identity::models`].
     #[prost(uint32, tag = "2")]
     pub model: u32,
-    /// `LIFE/CHECKPOINT`.
+    /// The [qualified version](downpour_predict::Predictor::qualified_version).
     #[prost(string, tag = "3")]
     pub version: String,
     /// The keys, all of which the peer must hold.

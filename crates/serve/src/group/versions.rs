@@ -32,6 +32,12 @@ impl Peer<'_> {
     fn holds(&self, version: &str) -> bool {
         self.report.held.iter().any(|held| held == version)
     }
+
+    /// Returns true if the peer will keep `version` for at least [`LINGER`]. It may drop any other
+    /// one that it holds before it learns that this server needs it again.
+    fn uses(&self, version: &str) -> bool {
+        self.report.serving.iter().chain(&self.report.latest).any(|used| used == version)
+    }
 }
 
 /// The version that was loaded last.
@@ -133,7 +139,7 @@ impl<T: Clone> Versions<T> {
         latest.covered_at = is_covered.then(|| latest.covered_at.unwrap_or(now));
         let waited = now.saturating_duration_since(latest.covered_at?);
         // With a single holder of a slice, the loss of one server would fail requests.
-        let has_all_copies = peers.iter().all(|peer| peer.holds(&latest.version));
+        let has_all_copies = peers.iter().all(|peer| peer.uses(&latest.version));
         let is_served =
             peers.iter().any(|peer| peer.report.serving.as_ref() == Some(&latest.version));
         if !has_all_copies && !is_served && waited < GRACE {
@@ -146,24 +152,29 @@ impl<T: Clone> Versions<T> {
         self.latest().cloned()
     }
 
-    fn copies_of(&self, version: &str, slice: u32, peers: &[Peer]) -> usize {
+    /// Counts the holders of `slice` among this server and the peers that pass `counts`.
+    fn copies_of(&self, slice: u32, peers: &[Peer], counts: impl Fn(&Peer) -> bool) -> usize {
         let is_holder = |member| self.placement.is_holder(member, slice);
-        let others = peers.iter().filter(|peer| is_holder(peer.member) && peer.holds(version));
+        let others = peers.iter().filter(|peer| is_holder(peer.member) && counts(peer));
         others.count() + usize::from(is_holder(self.placement.member()))
     }
 
-    /// Returns the slices of the latest version that no reachable server holds.
+    /// Returns the slices of the latest version that no reachable server uses.
     pub(super) fn missing_slices(&self, peers: &[Peer]) -> Vec<u32> {
         let Some(latest) = &self.latest else { return Vec::new() };
         let slices = 0..self.placement.servers();
-        slices.filter(|&slice| self.copies_of(&latest.version, slice, peers) == 0).collect()
+        let copies = |slice| self.copies_of(slice, peers, |peer| peer.uses(&latest.version));
+        slices.filter(|&slice| copies(slice) == 0).collect()
     }
 
     /// Returns the fewest reachable copies that any slice of the version in service has.
     pub(super) fn fewest_copies(&self, peers: &[Peer]) -> usize {
         let Some(version) = &self.serving else { return 0 };
         let slices = 0..self.placement.servers();
-        slices.map(|slice| self.copies_of(version, slice, peers)).min().unwrap_or(0)
+        slices
+            .map(|slice| self.copies_of(slice, peers, |peer| peer.holds(version)))
+            .min()
+            .unwrap_or(0)
     }
 
     /// Tells the follower which checkpoint to load next.
@@ -302,6 +313,16 @@ mod tests {
         group.load("b", &[0, 1, 2, 3]);
         group.advance(LINGER);
         group.load("a", &[0, 1, 2, 3]);
+        assert_eq!(group.serving(), "aaaa");
+    }
+
+    #[test]
+    fn rollback_does_not_rely_on_a_lingering_version() {
+        let mut group = Group::new();
+        group.load("b", &[0, 1, 2, 3]);
+        group.load("a", &[0]);
+        assert_eq!(group.serving(), "bbbb");
+        group.load("a", &[1, 2, 3]);
         assert_eq!(group.serving(), "aaaa");
     }
 
