@@ -16,7 +16,7 @@ use tracing::{info, warn};
 use crate::catalog::Updater;
 use crate::config::Config;
 use crate::credentials::{Contents, Credentials};
-use crate::server::{PROGRAM, Served, Server};
+use crate::server::{PEERS_CHECK, PROGRAM, Served, Server};
 use crate::{follow, group, listener};
 
 /// Time between updates of the drift period, the model's age and the credentials.
@@ -105,9 +105,20 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
         models
             .try_for_each(|model| model.predictor.check_intact().map_err(|error| error.to_string()))
     });
+    let seen = Arc::downgrade(&server);
+    node.readiness.check(PEERS_CHECK, move || match seen.upgrade() {
+        Some(server) if server.group.is_some() && !server.has_all_models() => {
+            Err("waiting for a holder of every slice".into())
+        }
+        _ => Ok(()),
+    });
     let drain = Duration::from_millis(config.drain_ms);
+    let closing = server.closing.clone();
     node.shutdown.before_stop("drain", async move {
-        tokio::time::sleep(drain).await;
+        tokio::time::sleep(drain / 2).await;
+        // When a whole group stops, its clients must have left before the first server exits.
+        closing.cancel();
+        tokio::time::sleep(drain / 2).await;
         Ok(())
     });
     let refreshed = server.clone();

@@ -74,6 +74,7 @@ impl Group {
         metrics: &Metrics,
     ) -> Self {
         let versions = models.iter().map(|_| Versions::new(placement).into()).collect();
+        metrics.slice_copies_wanted.set(placement.copies().into());
         let addresses = (0..).zip(&config.peers);
         let links =
             addresses.map(|(member, address)| Link::new(member, address, credentials.clone()));

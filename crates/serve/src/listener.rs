@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use http::{Request, Response, header};
+use http::{HeaderValue, Request, Response, Version, header};
 use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -111,7 +111,11 @@ async fn connect(
 ) -> anyhow::Result<()> {
     let stream = TcpStream::from_std(stream?)?;
     stream.set_nodelay(true)?;
-    let stopping = batcher.server.node.shutdown.token().child_token();
+    // A late connection, such as that of a peer, stays open until the end of the drain.
+    let stopping = match batcher.server.closing.is_cancelled() {
+        true => batcher.server.node.shutdown.token().child_token(),
+        false => batcher.server.closing.child_token(),
+    };
     let Some(tls) = tls else { return converse(batcher, stream, stopping).await };
     let limit = Duration::from_millis(batcher.server.config.read_timeout_ms);
     match stopping.run_until_cancelled(timeout(limit, tls.accept(stream))).await {
@@ -186,14 +190,20 @@ async fn respond(
             false => transport::error_reply(&error).map(Either::Left),
         });
     }
-    let response = match is_grpc {
+    let is_peer = [STATUS_ROUTE, ROWS_ROUTE].contains(&head.uri.path());
+    let is_http1 = head.version < Version::HTTP_2;
+    let mut response = match is_grpc {
         true => grpc::handle(&connection.batcher, head, body).await,
-        false if [STATUS_ROUTE, ROWS_ROUTE].contains(&head.uri.path()) => {
+        false if is_peer => {
             let reply = group::answer(server, head.uri.path(), body).await;
             reply.unwrap_or_else(|error| transport::error_reply(&error)).map(Either::Left)
         }
         false => rest::handle(&connection.batcher, head, body).await.map(Either::Left),
     };
+    // HTTP/1 has no other way to close a busy connection without losing its next request.
+    if is_http1 && !is_peer && server.node.shutdown.is_stopping() {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
     connection.used.store(true, Ordering::Relaxed);
     Ok(response)
 }

@@ -25,6 +25,7 @@ pub(crate) struct Metrics {
     pub(crate) catalog_updates: IntCounter,
     pub(crate) catalog_errors: IntCounter,
     pub(crate) slice_copies: IntGauge,
+    pub(crate) slice_copies_wanted: IntGauge,
     pub(crate) peer_retries: IntCounter,
 }
 
@@ -116,6 +117,10 @@ impl Metrics {
             slice_copies: registry.gauge(
                 "downpour_serve_slice_copies",
                 "Fewest reachable copies of any slice of the versions in service; 0 without --peers",
+            ),
+            slice_copies_wanted: registry.gauge(
+                "downpour_serve_slice_copies_wanted",
+                "Copies that each slice should have (--copies); 0 without --peers",
             ),
             peer_retries: registry.counter(
                 "downpour_serve_peer_retries_total",

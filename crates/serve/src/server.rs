@@ -9,6 +9,7 @@ use downpour_predict::recommend::Index;
 use downpour_predict::{Predictor, Report};
 use http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::backlog::Backlog;
@@ -22,6 +23,8 @@ use crate::model::Model;
 use crate::proto::ServerMetadataResponse;
 
 pub(crate) const PROGRAM: &str = "downpour-serve";
+/// The readiness check that fails until a server has found every slice of its group.
+pub(crate) const PEERS_CHECK: &str = "peers";
 
 /// The index of each model that has a version. All have the same catalog.
 pub(crate) type Indexes = Vec<Option<Index>>;
@@ -40,6 +43,8 @@ pub(crate) struct Server {
     pub(crate) search_queue: Queue,
     pub(crate) search_backlog: Backlog,
     pub(crate) search_threads: Arc<Semaphore>,
+    /// Cancelled in the middle of the drain, when load balancers have removed this server.
+    pub(crate) closing: CancellationToken,
 }
 
 /// One of the server's models, over all its versions.
@@ -88,6 +93,7 @@ impl Server {
             queue: Queue::new(&config),
             search_queue: Queue::new(&config),
             search_threads: Arc::new(Semaphore::new(config.threads)),
+            closing: node.shutdown.token().child_token(),
             config,
             node,
         }
@@ -151,8 +157,9 @@ impl Server {
             && self.indexes.load().iter().all(Option::is_some)
     }
 
+    /// Unlike `/readyz`, this does not wait for the peers, so that servers can start one by one.
     pub(crate) fn is_ready(&self) -> bool {
-        self.node.readiness.reasons().is_empty()
+        self.node.readiness.reasons().iter().all(|reason| reason.starts_with(PEERS_CHECK))
     }
 
     pub(crate) fn metadata() -> ServerMetadataResponse {

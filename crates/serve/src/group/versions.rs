@@ -17,8 +17,9 @@ const LINGER: Duration = Duration::from_secs(5);
 /// How long a server waits at first for the group to load its latest version.
 const PATIENCE_MIN: Duration = Duration::from_secs(10);
 const PATIENCE_MAX: Duration = Duration::from_secs(3600);
-/// How long a peer that is stuck on an old version can keep a new server from being ready.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a peer that is stuck on an old version can keep a new server from being ready. It
+/// must outlast the 30 s for which the DNS of Kubernetes gives peers a restarted pod's old address.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A peer that has answered the last poll.
 #[derive(Clone, Copy)]

@@ -86,7 +86,31 @@ fn draining_server_is_not_ready_but_scores() {
     server.terminate();
     wait_until("the server is not ready", || server.get("/v2/health/ready").status == 503);
     assert_eq!(server.get("/v2/health/live").status, 200);
+    let response = server.infer(&user("ada"));
+    response.assert_logits(&[1.]);
+    assert_eq!(response.header("connection"), "close");
+}
+
+#[test]
+fn idle_connection_is_closed_before_the_drain_ends() {
+    let server = Server::start("--drain-ms=6000");
+    let mut idle = Client::new(&server.address);
+    idle.infer(&user("ada")).assert_logits(&[1.]);
+    server.terminate();
+    idle.0.read_to_end(&mut Vec::new()).unwrap();
     server.infer(&user("ada")).assert_logits(&[1.]);
+}
+
+#[test]
+fn probe_waits_for_a_holder_of_every_slice() {
+    let group = "--peers=127.0.0.1:1,127.0.0.1:2,127.0.0.1:3 --member=0";
+    let mut server = Server::start(&format!("{group} --http=127.0.0.1:0"));
+    wait_until("the server has its slices", || server.get("/v2/health/ready").status == 200);
+    let probes = server.logged_address("serving /metrics");
+    let response = Client::new(&probes).call("GET", "/readyz", "", b"");
+    assert_eq!(response.status, 503);
+    assert!(response.text().contains("every slice"));
+    assert_eq!(server.metric("slice_copies_wanted"), Some(2.0));
 }
 
 #[test]
