@@ -10,7 +10,9 @@ mod kernel;
 mod known;
 mod request;
 mod rescore;
+mod rows;
 mod search;
+mod slices;
 #[cfg(test)]
 mod tests;
 mod tiles;
@@ -40,7 +42,9 @@ use self::known::Survey;
 pub use self::known::UnseenKeys;
 pub(crate) use self::known::skippable_histories;
 pub use self::request::{Fallback, Item, Request, Response};
-use self::search::{BLOCK_ITEMS, Block, Eligible, Hit, Query};
+pub use self::search::Hit;
+use self::search::{BLOCK_ITEMS, Block, Eligible, Query};
+pub use self::slices::{OtherSlices, Search, Share, checksum};
 pub use self::tiles::TiledSearch;
 use self::towers::Towers;
 use crate::sides::{SIDES, VECTORS};
@@ -133,7 +137,7 @@ impl Recommender {
             present.push(columns);
         }
         towers.check_columns(&present)?;
-        let mut read = |side: usize, inspect: &mut dyn FnMut(&Encoded)| {
+        let mut read = |side: usize, inspect: &mut dyn FnMut(&Encoded) -> Result<()>| {
             let Side { paths, id } = sides[side];
             let id = id.map_or_else(|| towers.id_column(side), Ok)?;
             reader.entities(&towers, side, paths, &present[side], id, inspect)
@@ -141,13 +145,16 @@ impl Recommender {
         let blank = &model.blank_rows(1)?;
         let mut is_usable = Vec::new();
         let mut survey = Survey::default();
-        let users = read(0, &mut |users| is_usable.extend(known::are_usable(model, users, blank)))?;
+        let users = read(0, &mut |users| {
+            is_usable.extend(known::are_usable(model, users, blank)?);
+            Ok(())
+        })?;
         let mut items = read(1, &mut |items| survey.add(model, items, blank))?;
         // The items may be only the new ones, which the model knows by their other features.
         survey.check(model, None)?;
         let popular = match &items.popularity {
             Some(column) => Some(by_popularity(column)?),
-            None => survey.by_popularity(model),
+            None => survey.by_popularity(model)?,
         };
         if let [user, item] = &samples[..] {
             towers.check_pairs([user, item])?;
@@ -251,7 +258,7 @@ impl Reader<'_> {
         paths: &[String],
         columns: &[&str],
         id: &str,
-        inspect: &mut dyn FnMut(&Encoded),
+        inspect: &mut dyn FnMut(&Encoded) -> Result<()>,
     ) -> Result<Entities> {
         let mut keep = vec![id];
         if side == 1 {
@@ -308,7 +315,7 @@ impl Reader<'_> {
             }
             let rows = Rows { chunk: Chunk { batch, rows: numbers }, ..rows };
             let (inputs, computed) = towers.vectors(side, &rows, &mut tally)?;
-            inspect(&inputs);
+            inspect(&inputs)?;
             vectors.extend(computed);
         }
         if rows_left.values().any(|&left| left > 0) {

@@ -29,6 +29,7 @@ use serde_json::json;
 
 use crate::export::{self, Options, Summary};
 use crate::onnx::proto::{GraphProto, NodeProto, ValueInfoProto};
+use crate::sides::VECTORS;
 use crate::{Graph, Result};
 
 /// The job's name.
@@ -52,11 +53,22 @@ pub const ROWS: &[Row] = &[
 /// Writes an export with [`ROWS`] and the weight 0.1 to a new directory. It blocks, but may be
 /// called inside a runtime.
 pub fn write_export(directory: &Path) {
+    write_with(directory, None);
+}
+
+/// Like [`write_export`], with the network of [`towers`].
+pub fn write_retriever(directory: &Path) {
+    write_with(directory, Some(towers("in.user")));
+}
+
+fn write_with(directory: &Path, graph: Option<Graph>) {
     let write = async {
         let checkpoints = tempfile::tempdir().expect("a temporary directory");
         let mut job = TinyJob::new(checkpoints.path());
         job.save(ROWS, 0.1, false).await;
-        job.export(directory, Options::default()).await.expect("the export succeeds");
+        job.export(directory, Options { graph, ..Options::default() })
+            .await
+            .expect("the export succeeds");
     };
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build();
     std::thread::scope(|scope| {
@@ -230,5 +242,34 @@ pub fn graph() -> Graph {
         "outputs": ["output"],
         "predictions": [{"name": "click", "output": "output", "start": 0, "width": 1, "sigmoid": true}],
     });
+    Graph { template: graph.into_model(), ..serde_json::from_value(described).expect("a graph") }
+}
+
+/// Returns a retrieval network for the tiny job, whose items are its tags. The user's vector is the
+/// sum of `in.user` and the input `second`, which is `in.user` or `in.tags`.
+#[must_use]
+pub fn towers(second: &str) -> Graph {
+    let node = |input: [&str; 2], output: &str| NodeProto {
+        input: input.map(Into::into).into(),
+        output: vec![output.into()],
+        op_type: "Add".into(),
+        attribute: Vec::new(),
+    };
+    let graph = GraphProto {
+        node: vec![node(["in.user", second], "user"), node(["in.tags", "in.tags"], "item")],
+        name: "towers".into(),
+        initializer: Vec::new(),
+        input: ["in.user", "in.tags"].map(|name| ValueInfoProto::batch(name, &[2])).into(),
+        output: VECTORS.map(|name| ValueInfoProto::batch(name, &[2])).into(),
+    };
+    let inputs = ["user", "tags"].map(|name| {
+        let part = json!({"table": name, "features": [name], "pool": "feature"});
+        json!({"name": format!("in.{name}"), "kind": "rows", "parts": [part]})
+    });
+    let predictions = VECTORS.map(
+        |side| json!({"name": side, "output": side, "start": 0, "width": 2, "sigmoid": false}),
+    );
+    let described =
+        json!({"weights": [], "inputs": inputs, "outputs": VECTORS, "predictions": predictions});
     Graph { template: graph.into_model(), ..serde_json::from_value(described).expect("a graph") }
 }

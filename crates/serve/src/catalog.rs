@@ -1,5 +1,7 @@
 //! Keeps the indexes of all models up to date with the catalog's files and with new checkpoints.
 
+mod split;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +9,7 @@ use downpour_predict::recommend::{Catalog, Index};
 use downpour_predict::{Error, Result};
 use tracing::{info, warn};
 
+use self::split::Split;
 use crate::server::{Indexes, Served, Server};
 
 /// Time spent on older vectors before the files and the models are checked again.
@@ -19,12 +22,19 @@ pub(crate) struct Updater {
     refused: Option<(u64, Vec<Option<String>>)>,
     /// The errors of the previous round, which are not logged again.
     errors: Vec<String>,
+    /// Empty outside of a group.
+    split: Split,
 }
 
 impl Updater {
-    /// Reads the catalog and puts its indexes in service. It blocks.
+    /// Reads the catalog and puts its indexes in service, which a group does later. It blocks.
     pub(crate) fn new(server: Arc<Server>) -> Result<Self> {
         let catalog = read(&server)?;
+        if server.group.is_some() {
+            let split = Split::new(&catalog, server.models.len());
+            store(&server, vec![None; server.models.len()]);
+            return Ok(Self { server, catalog, refused: None, errors: Vec::new(), split });
+        }
         let models = server.models.iter().map(Served::current);
         let indexes = models.map(|model| {
             model
@@ -32,8 +42,9 @@ impl Updater {
                 .transpose()
         });
         let indexes = indexes.collect::<Result<_>>()?;
+        let split = Split::default();
         let mut updater =
-            Self { server, catalog: catalog.clone(), refused: None, errors: Vec::new() };
+            Self { server, catalog: catalog.clone(), refused: None, errors: Vec::new(), split };
         updater.publish(catalog, indexes);
         Ok(updater)
     }
@@ -42,8 +53,10 @@ impl Updater {
     pub(crate) fn run(mut self) {
         let server = self.server.clone();
         while !server.node.shutdown.token().is_cancelled() {
-            let mut results = vec![self.update_catalog()];
-            results.extend((0..server.models.len()).map(|model| self.update_model(model)));
+            let results = match &server.group {
+                Some(group) => self.update_in_group(group),
+                None => self.update_alone(),
+            };
             let is_busy = results.iter().any(|result| matches!(result, Ok(true)));
             let errors = results.into_iter().filter_map(|result| Some(result.err()?.to_string()));
             let errors = Vec::from_iter(errors);
@@ -58,6 +71,12 @@ impl Updater {
         }
     }
 
+    fn update_alone(&mut self) -> Vec<Result<bool>> {
+        let mut results = vec![self.update_catalog()];
+        results.extend((0..self.server.models.len()).map(|model| self.update_model(model)));
+        results
+    }
+
     /// Returns true if the catalog has changed. All models must accept it.
     fn update_catalog(&mut self) -> Result<bool> {
         let indexes = self.server.indexes.load_full();
@@ -66,10 +85,7 @@ impl Updater {
         if attempt.0 == self.catalog.revision() || self.refused.as_ref() == Some(&attempt) {
             return Ok(false);
         }
-        let catalog = read(&self.server)?;
-        if catalog.items().num_rows() == 0 {
-            return Err(invalid("it has no items; write it again".into()));
-        }
+        let catalog = read_again(&self.server)?;
         let update =
             |index: &Index| Index::new(index.model().clone(), catalog.clone(), Some(index));
         let updated = indexes.iter().map(|index| index.as_ref().map(update).transpose());
@@ -94,28 +110,52 @@ impl Updater {
         // A small catalog is thus entirely fresh when a version enters service.
         index.refresh(REFRESH_SLICE)?;
         indexes[model] = Some(index);
-        self.store(indexes);
+        store(&self.server, indexes);
         Ok(true)
     }
 
-    fn store(&self, indexes: Indexes) {
-        for (model, index) in self.server.models.iter().zip(&indexes) {
-            for keys in index.iter().flat_map(Index::unseen) {
-                model.metrics.catalog_unseen.with_label_values(&[&keys.feature]).set(keys.share());
-            }
-        }
-        self.server.indexes.store(indexes.into());
-    }
-
     fn publish(&mut self, catalog: Arc<Catalog>, indexes: Indexes) {
-        let items = catalog.items().num_rows();
-        self.store(indexes);
-        self.server.metrics.catalog_items.set(items as i64);
-        self.server.metrics.catalog_updates.inc();
-        catalog.warnings().iter().for_each(|warning| warn!("{warning}"));
-        info!(items, id = catalog.id_column(), "serving the catalog");
+        store(&self.server, indexes);
+        announce(&self.server, &catalog);
         self.catalog = catalog;
     }
+}
+
+/// Puts the indexes of a group's edition in service.
+pub(crate) fn publish(server: &Server, indexes: Indexes) {
+    let catalog_of = |indexes: &Indexes| Some(indexes.iter().flatten().next()?.catalog().clone());
+    let old = catalog_of(&server.indexes.load());
+    let new = catalog_of(&indexes);
+    store(server, indexes);
+    if let Some(new) = new.filter(|new| old.is_none_or(|old| !Arc::ptr_eq(&old, new))) {
+        announce(server, &new);
+    }
+}
+
+fn store(server: &Server, indexes: Indexes) {
+    for (model, index) in server.models.iter().zip(&indexes) {
+        for keys in index.iter().flat_map(Index::unseen) {
+            model.metrics.catalog_unseen.with_label_values(&[&keys.feature]).set(keys.share());
+        }
+    }
+    server.indexes.store(indexes.into());
+}
+
+fn announce(server: &Server, catalog: &Catalog) {
+    let items = catalog.items().num_rows();
+    server.metrics.catalog_items.set(items as i64);
+    server.metrics.catalog_updates.inc();
+    catalog.warnings().iter().for_each(|warning| warn!("{warning}"));
+    info!(items, id = catalog.id_column(), "serving the catalog");
+}
+
+/// Reads files that have changed.
+fn read_again(server: &Server) -> Result<Arc<Catalog>> {
+    let catalog = read(server)?;
+    if catalog.items().num_rows() == 0 {
+        return Err(invalid("it has no items; write it again".into()));
+    }
+    Ok(catalog)
 }
 
 fn read(server: &Server) -> Result<Arc<Catalog>> {

@@ -97,7 +97,10 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     node.readiness.check("model", move || {
         let server = seen.upgrade().ok_or("stopping")?;
         match &server.group {
-            Some(group) => group.check_ready(&server)?,
+            Some(group) => {
+                group.check_ready(&server)?;
+                group.check_vectors(&server)?;
+            }
             None if server.has_all_models() => {}
             None => return Err("waiting for a checkpoint".into()),
         }
@@ -134,7 +137,7 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the catalog is in service. Its thread does not delay the exit of the process.
+/// Waits until the catalog has been loaded. Its thread does not delay the exit of the process.
 async fn load_catalog(server: Arc<Server>) -> anyhow::Result<()> {
     let (report, mut reports) = mpsc::unbounded_channel();
     let shutdown = &server.clone().node.shutdown;

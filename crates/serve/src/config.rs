@@ -239,11 +239,6 @@ impl Config {
                     "is required with --peers and --tls-client-ca, so that clients cannot read \
                      rows; put a line `peer TOKEN` in it",
                 ),
-                (
-                    !self.catalog.is_empty(),
-                    "catalog",
-                    "cannot be used with --peers; recommend from a server that has the whole model",
-                ),
             ],
         };
         for (wrong, field, problem) in rules {

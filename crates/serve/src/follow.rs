@@ -14,7 +14,9 @@ pub(crate) async fn run(server: Arc<Server>, position: usize, mut follower: Foll
     let mut last_error = None;
     loop {
         if let Some(group) = &server.group {
-            follower.set_pace(group.pace(position).await);
+            let mut pace = group.pace(position).await;
+            pace.waits |= served.current().is_some() && group.is_computing_vectors();
+            follower.set_pace(pace);
         }
         let error = follower.poll().await.err().map(|error| error.to_string());
         publish(&server, position, &follower);

@@ -1,10 +1,13 @@
 //! A group of servers that hold one model together (docs/reference/serving.md#groups).
 //!
 //! Each server polls its peers for their versions. `versions` decides from that which one it
-//! serves, and `source` gets the rows of other slices over the connections of `link`.
+//! serves, and `source` gets the rows of other slices over the connections of `link`. With a
+//! catalog, `editions` does the same for the items' vectors, and `search` asks the peers for items.
 
+mod editions;
 mod link;
 pub mod messages;
+mod search;
 mod source;
 mod versions;
 
@@ -25,10 +28,12 @@ use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+pub(crate) use self::editions::Edition;
+use self::editions::Editions;
 use self::link::{Failure, Health, Link};
 use self::messages::{
-    CALL_BYTES_MAX, Caller, Identity, MESSAGE_BYTES_MAX, RowsRequest, RowsResponse, STATUS_ROUTE,
-    Status, StatusRequest, call_bytes,
+    CALL_BYTES_MAX, Caller, Identity, MESSAGE_BYTES_MAX, RowsRequest, RowsResponse, SEARCH_ROUTE,
+    STATUS_ROUTE, Status, StatusRequest, call_bytes,
 };
 use self::source::{Peers, Source};
 use self::versions::{Peer, Versions};
@@ -48,6 +53,7 @@ pub(crate) struct Group {
     peers: Arc<Peers>,
     /// One for each of the server's models.
     versions: Vec<Mutex<Versions<Arc<Predictor>>>>,
+    editions: Editions,
     /// Once set, it stays set: the loss of its peers must not take a server out of service.
     has_joined: AtomicBool,
     copies: IntGauge,
@@ -61,7 +67,8 @@ pub(crate) fn describe(config: &Config, name: &str, job: &str, base: Option<&Pre
         Some(base) => format!("export {:016x} of {}", base.export_checksum(), base.version()),
         None => format!("channel {}", config.channel),
     };
-    format!("model {name:?} (job {job:?}, {origin}, {format})")
+    let catalog = if config.catalog.is_empty() { "" } else { ", with a catalog" };
+    format!("model {name:?} (job {job:?}, {origin}, {format}{catalog})")
 }
 
 impl Group {
@@ -75,6 +82,7 @@ impl Group {
     ) -> Self {
         let versions = models.iter().map(|_| Versions::new(placement).into()).collect();
         metrics.slice_copies_wanted.set(placement.copies().into());
+        let editions = Editions::new(config, placement, models.len());
         let addresses = (0..).zip(&config.peers);
         let links =
             addresses.map(|(member, address)| Link::new(member, address, credentials.clone()));
@@ -88,6 +96,7 @@ impl Group {
         Self {
             peers: peers.into(),
             versions,
+            editions,
             has_joined: AtomicBool::new(false),
             copies: metrics.slice_copies.clone(),
         }
@@ -160,6 +169,7 @@ impl Group {
             self.free(dropped);
         }
         self.copies.set(copies as i64);
+        self.step_editions(server);
     }
 
     /// Frees models on another thread, because unmapping large tables takes a while.
@@ -240,6 +250,7 @@ impl Group {
         Ok(Status {
             reaches_caller: matches!(*health, Health::Live(_)),
             models: self.versions.iter().map(|versions| versions.lock().report()).collect(),
+            catalog: self.catalog_status(),
         })
     }
 
@@ -247,6 +258,7 @@ impl Group {
         self.check_caller(&request.caller)?;
         let versions = self.versions.get(request.model as usize);
         let model = versions.and_then(|versions| versions.lock().get(&request.version).cloned());
+        let model = model.or_else(|| self.editions.model(request.model as usize, &request.version));
         let model = model.ok_or_else(|| {
             let message = format!("it does not have version {}", quote(&request.version));
             Error::new(StatusCode::SERVICE_UNAVAILABLE, message)
@@ -315,6 +327,7 @@ pub(crate) async fn answer(server: &Server, route: &str, body: Incoming) -> Resu
     let group = group.ok_or_else(|| Error::not_found("it is in no group; give it --peers"))?;
     let response = match route {
         STATUS_ROUTE => group.status(&decode(body.to_bytes())?)?.encode_to_vec(),
+        SEARCH_ROUTE => group.search(decode(body.to_bytes())?).await?.encode_to_vec(),
         _ => group.rows(decode(body.to_bytes())?).await?.encode_to_vec(),
     };
     Ok(transport::reply("application/x-protobuf", response))

@@ -23,7 +23,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use crate::batcher::Batcher;
-use crate::group::messages::{ROWS_ROUTE, STATUS_ROUTE};
+use crate::group::messages::{ROWS_ROUTE, SEARCH_ROUTE, STATUS_ROUTE};
 use crate::server::Server;
 use crate::{group, grpc, rest, transport};
 
@@ -190,7 +190,7 @@ async fn respond(
             false => transport::error_reply(&error).map(Either::Left),
         });
     }
-    let is_peer = [STATUS_ROUTE, ROWS_ROUTE].contains(&head.uri.path());
+    let is_peer = [STATUS_ROUTE, ROWS_ROUTE, SEARCH_ROUTE].contains(&head.uri.path());
     let is_http1 = head.version < Version::HTTP_2;
     let mut response = match is_grpc {
         true => grpc::handle(&connection.batcher, head, body).await,

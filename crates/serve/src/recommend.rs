@@ -106,9 +106,13 @@ fn find<'a>(server: &Server, indexes: &'a Indexes, name: &str) -> Result<&'a Ind
     let index = indexes.get(server.position(name)?);
     let index =
         index.ok_or_else(|| Error::not_found("this server has no items; pass --catalog"))?;
-    index.as_ref().ok_or_else(|| {
-        let message =
-            format!("model {} is waiting for a checkpoint that fits the catalog", quote(name));
-        Error::new(StatusCode::SERVICE_UNAVAILABLE, message)
-    })
+    if let Some(index) = index {
+        return Ok(index);
+    }
+    let state = match &server.group {
+        // A model that is not in service has a better explanation.
+        Some(group) => server.model(name, "").map(|_| group.catalog_obstacle())?,
+        None => "waiting for a checkpoint that fits the catalog".into(),
+    };
+    Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, format!("model {} is {state}", quote(name))))
 }

@@ -15,7 +15,7 @@ use crate::{Error, Result};
 const RETRIEVED_DEFAULT: usize = 200;
 
 /// The number of requests that scan the vectors together.
-const BATCH_REQUESTS: usize = 64;
+pub(super) const BATCH_REQUESTS: usize = 64;
 
 /// How a request gets its items, before any ranker.
 enum Retrieval {
@@ -35,7 +35,8 @@ impl Index {
     /// [ranker](Request::ranker), which must have the same catalog.
     ///
     /// # Errors
-    /// Fails if any request is invalid. With several, the error gives its position.
+    /// Fails if any request is invalid. With several, the error gives its position. In a group, it
+    /// also fails if no copy of a slice answers.
     pub fn recommend(&self, requests: &[(Request, Option<&Self>)]) -> Result<Vec<Response>> {
         let numbered = |index: usize| {
             move |error: Error| if requests.len() > 1 { error.in_request(index) } else { error }
@@ -46,11 +47,14 @@ impl Index {
             let plans =
                 plans.map(|((request, _), index)| self.plan(request).map_err(numbered(index)));
             let plans = plans.collect::<Result<Vec<_>>>()?;
-            let queries = Vec::from_iter(plans.iter().filter_map(|plan| match &plan.retrieval {
-                Retrieval::Search(query) => Some(query),
-                _ => None,
-            }));
-            let mut found = search::top(&self.parts, &queries).into_iter();
+            let queries =
+                Vec::from_iter(batch.iter().zip(&plans).filter_map(|((request, _), plan)| {
+                    match &plan.retrieval {
+                        Retrieval::Search(query) => Some((request, query)),
+                        _ => None,
+                    }
+                }));
+            let mut found = self.search_all(&queries)?.into_iter();
             for ((request, ranker), plan) in batch.iter().zip(plans) {
                 let response = self.respond(request, *ranker, plan, &mut found);
                 responses.push(response.map_err(numbered(responses.len()))?);
@@ -156,14 +160,14 @@ impl Index {
     fn user_vector(&self, request: &Request, [user, item]: [usize; 2]) -> Result<Option<Vec<f32>>> {
         let mut encoded =
             self.model.encode_side(self.user_row(request)?, |name| !self.is_of_item(name))?;
-        known::skip_unknown_items(&self.model, &mut encoded);
+        known::skip_unknown_items(&self.model, &mut encoded)?;
         let mut predictions = self.model.run(&[&encoded])?;
         if self.has_moved(item, &predictions) {
             let problem =
                 "the item's vector depends on one of its columns; add that to the catalog";
             return Err(invalid("user", problem));
         }
-        if self.is_unknown(&encoded) {
+        if self.is_unknown(&encoded)? {
             return Ok(None);
         }
         let vector = predictions.values.swap_remove(user);
@@ -204,7 +208,7 @@ impl Index {
 
     /// Returns the best `count` items by the current model, from those that older vectors `found`.
     fn rescore(&self, query: &Query, found: Vec<Hit>, count: usize) -> Result<Vec<Hit>> {
-        let search = |k| search::top(&self.parts, &[&Query { k, ..query.clone() }]).concat();
+        let search = |k| self.search(&[&Query { k, ..query.clone() }], |_| true).concat();
         let score = |items: &[u32]| {
             let vectors = items.chunks(search::BLOCK_ITEMS).map(|items| self.vectors(items));
             let vectors = vectors.collect::<Result<Vec<_>>>()?.concat();

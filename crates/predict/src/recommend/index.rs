@@ -1,6 +1,6 @@
 //! A model together with a catalog, and for a retrieval model the vector of every item.
 
-use std::borrow::Borrow;
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,8 +13,11 @@ use downpour_model::signature::Side;
 use foldhash::quality::FixedState;
 
 use super::known::{self, Survey, UnseenKeys};
-use super::search::{BLOCK_ITEMS, Block};
+use super::rows::KeyRows;
+use super::search::{self, BLOCK_ITEMS, Block, Hit, Query};
+use super::slices::Share;
 use super::towers::require_separable;
+use crate::fetch::block_on;
 use crate::sides::vector_outputs;
 use crate::{Encoded, Error, Predictions, Predictor, Result};
 
@@ -37,7 +40,10 @@ pub struct Index {
     pub(super) catalog: Arc<Catalog>,
     /// The indices of the outputs `user` and `item`, if the model has them.
     pub(super) towers: Option<[usize; 2]>,
-    pub(super) parts: Vec<Part>,
+    /// `None` if this index has the vectors of all items.
+    pub(super) share: Option<Share>,
+    /// The vectors that it has, by the number of their block.
+    parts: BTreeMap<usize, Part>,
     /// The items by [`POPULARITY`], or else by the counts of the model's item set.
     pub(super) popular: Option<Arc<[u32]>>,
     /// What the model knew of the items when the catalog was loaded.
@@ -48,18 +54,12 @@ pub struct Index {
 
 /// The vectors of a block of items, and what they were computed from.
 #[derive(Clone)]
-pub(super) struct Part {
+struct Part {
     block: Arc<Block>,
     /// For each item, a hash of its keys, their rows and its numbers.
     fingerprints: Arc<[u64]>,
     /// The time of the oldest checkpoint that one of the vectors comes from.
     created_ms: u64,
-}
-
-impl Borrow<Block> for Part {
-    fn borrow(&self) -> &Block {
-        &self.block
-    }
 }
 
 impl Index {
@@ -76,19 +76,49 @@ impl Index {
         catalog: Arc<Catalog>,
         earlier: Option<&Self>,
     ) -> Result<Self> {
+        Self::build(model, catalog, earlier, None)
+    }
+
+    /// Like [`Index::new`], but computes only the vectors of one server of a group. They all come
+    /// from `model`, because older ones could make two copies of a slice find different items.
+    ///
+    /// # Errors
+    /// Fails as [`Index::new`] does, or if a row is unavailable.
+    pub fn in_group(
+        model: Arc<Predictor>,
+        catalog: Arc<Catalog>,
+        earlier: Option<&Self>,
+        share: Share,
+    ) -> Result<Self> {
+        Self::build(model, catalog, earlier, Some(share))
+    }
+
+    fn build(
+        model: Arc<Predictor>,
+        catalog: Arc<Catalog>,
+        earlier: Option<&Self>,
+        share: Option<Share>,
+    ) -> Result<Self> {
         let unchanged = earlier.filter(|earlier| Arc::ptr_eq(&earlier.catalog, &catalog));
         let towers = vector_outputs(&model);
         let blank = (model.blank_rows(1)?, Vec::new());
         let survey = Arc::default();
-        let mut index =
-            Self { model, catalog, towers, parts: Vec::new(), popular: None, survey, blank };
+        let mut index = Self {
+            model,
+            catalog,
+            towers,
+            share,
+            parts: BTreeMap::new(),
+            popular: None,
+            survey,
+            blank,
+        };
         index.check_columns()?;
         if let Some(earlier) =
             earlier.filter(|earlier| earlier.model.has_interface_of(&index.model))
         {
             index.check_sides(earlier)?;
         }
-        let blocks = 0..index.len().div_ceil(BLOCK_ITEMS);
         let surveyed =
             unchanged.filter(|earlier| index.succeeds(earlier) && !earlier.survey.knows_nothing());
         index.survey = match surveyed {
@@ -102,21 +132,42 @@ impl Index {
         index.popular = match (unchanged, index.catalog.column(POPULARITY)) {
             (Some(earlier), Ok(_)) => earlier.popular.clone(),
             (None, Ok(column)) => Some(by_popularity(index.catalog.items().column(column))?.into()),
-            (_, Err(_)) => index.survey.by_popularity(&index.model).map(Arc::from),
+            (_, Err(_)) => index.survey.by_popularity(&index.model)?.map(Arc::from),
         };
         if towers.is_none() {
             return Ok(index);
         }
         index.blank.1 = index.model.run(&[&index.blank.0])?.values;
-        let earlier = earlier.filter(|earlier| index.succeeds(earlier));
-        index.parts = blocks.map(|block| index.part(block, earlier)).collect::<Result<_>>()?;
+        let earlier = earlier.filter(|earlier| {
+            let is_current = earlier.model.version() == index.model.version();
+            index.succeeds(earlier) && (index.share.is_none() || is_current)
+        });
+        for block in 0..index.len().div_ceil(BLOCK_ITEMS) {
+            if index.share.as_ref().is_none_or(|share| share.holds(block)) {
+                let part = index.part(block, earlier)?;
+                index.parts.insert(block, part);
+            }
+        }
         Ok(index)
+    }
+
+    /// Searches those blocks of this index whose numbers pass `is_wanted`.
+    pub(super) fn search(
+        &self,
+        queries: &[&Query],
+        is_wanted: impl Fn(usize) -> bool,
+    ) -> Vec<Vec<Hit>> {
+        let parts = self.parts.iter().filter(|(block, _)| is_wanted(**block));
+        let blocks = parts.map(|(block, part)| (&*part.block, block * BLOCK_ITEMS));
+        let mut best = vec![Vec::new(); queries.len()];
+        search::improve(blocks, queries, &mut best);
+        best
     }
 
     fn survey(&self) -> Result<Survey> {
         let mut survey = Survey::default();
         for block in 0..self.len().div_ceil(BLOCK_ITEMS) {
-            survey.add(&self.model, &self.encode(&self.items_of(block))?, &self.blank.0);
+            survey.add(&self.model, &self.encode(&self.items_of(block))?, &self.blank.0)?;
         }
         survey.unseen().for_each(|feature| feature.log(self.model.job()));
         Ok(survey)
@@ -142,7 +193,7 @@ impl Index {
     /// Returns when the oldest checkpoint behind any vector was taken, in Unix milliseconds.
     #[must_use]
     pub fn oldest_vector_ms(&self) -> u64 {
-        self.parts.iter().map(|part| part.created_ms).fold(self.model.created_ms(), u64::min)
+        self.parts.values().map(|part| part.created_ms).fold(self.model.created_ms(), u64::min)
     }
 
     /// Returns true if all vectors come from [`Index::model`].
@@ -157,11 +208,12 @@ impl Index {
     /// Fails if a vector is not finite.
     pub fn refresh(&mut self, time: Duration) -> Result<()> {
         let started = Instant::now();
-        let mut stale = Vec::from_iter(0..self.parts.len());
-        stale.retain(|&block| self.parts[block].created_ms < self.model.created_ms());
-        stale.sort_by_key(|&block| self.parts[block].created_ms);
+        let mut stale = Vec::from_iter(self.parts.keys().copied());
+        stale.retain(|block| self.parts[block].created_ms < self.model.created_ms());
+        stale.sort_by_key(|block| self.parts[block].created_ms);
         for block in stale {
-            self.parts[block] = self.part(block, None)?;
+            let part = self.part(block, None)?;
+            self.parts.insert(block, part);
             if started.elapsed() >= time {
                 break;
             }
@@ -240,9 +292,9 @@ impl Index {
     }
 
     /// Returns true if the model has inputs for the user, and can use none of their values.
-    pub(super) fn is_unknown(&self, user: &Encoded) -> bool {
-        self.model.columns().iter().any(|column| !self.is_of_item(&column.name))
-            && known::are_usable(&self.model, user, &self.blank.0) == [false]
+    pub(super) fn is_unknown(&self, user: &Encoded) -> Result<bool> {
+        let has_inputs = self.model.columns().iter().any(|column| !self.is_of_item(&column.name));
+        Ok(has_inputs && known::are_usable(&self.model, user, &self.blank.0)? == [false])
     }
 
     fn items_of(&self, block: usize) -> Vec<u32> {
@@ -253,15 +305,17 @@ impl Index {
     fn part(&self, block: usize, earlier: Option<&Self>) -> Result<Part> {
         let items = self.items_of(block);
         let encoded = self.encode(&items)?;
-        let fingerprints = self.fingerprints(&encoded);
-        let same_block = earlier.and_then(|earlier| earlier.parts.get(block));
+        let fingerprints = self.fingerprints(&encoded)?;
+        let same_block = earlier.and_then(|earlier| earlier.parts.get(&block));
         if let Some(part) = same_block.filter(|part| part.fingerprints == fingerprints) {
             return Ok(part.clone());
         }
+        // The last bits of a vector can depend on the other items of its run.
+        let earlier = earlier.filter(|_| self.share.is_none());
         let mut created_ms = self.model.created_ms();
         let kept = Vec::from_iter(items.iter().zip(&*fingerprints).map(|(&item, &fingerprint)| {
             let position = self.catalog.position_in(&earlier?.catalog, item)? as usize;
-            let part = &earlier?.parts[position / BLOCK_ITEMS];
+            let part = earlier?.parts.get(&(position / BLOCK_ITEMS))?;
             (part.fingerprints[position % BLOCK_ITEMS] == fingerprint).then(|| {
                 created_ms = created_ms.min(part.created_ms);
                 part.block.vector(position % BLOCK_ITEMS)
@@ -317,9 +371,10 @@ impl Index {
     /// Scores `items` for the one row of `user`, which has all of the model's columns.
     pub(super) fn predict(&self, user: &RecordBatch, items: &[u32]) -> Result<Predictions> {
         let mut values = vec![Vec::new(); self.model.outputs().len()];
+        let selection = self.model.selection(&Vec::from_iter(0..values.len()));
         for items in items.chunks(BLOCK_ITEMS) {
             let columns = self.all_columns(items.len(), &[&self.item_columns(items)?, user]);
-            let scored = self.model.run_for_user(&columns, None)?;
+            let scored = block_on(self.model.fetch_columns(selection, &columns))?.run(None)?;
             values.iter_mut().zip(scored.values).for_each(|(all, new)| all.extend(new));
         }
         Ok(Predictions { rows: items.len(), values })
@@ -361,11 +416,12 @@ impl Index {
                 let id = items.get(row as usize - 1).map(|&item| self.id(item)).unwrap_or_default();
                 in_catalog(format!("item {id}, column {column:?}: {reason}"))
             }
+            error @ Error::Unavailable(_) => error,
             error => in_catalog(error),
         })
     }
 
-    fn fingerprints(&self, encoded: &Encoded) -> Arc<[u64]> {
+    fn fingerprints(&self, encoded: &Encoded) -> Result<Arc<[u64]>> {
         let state = FixedState::default();
         let mut hashers = Vec::from_iter((0..encoded.rows()).map(|_| state.build_hasher()));
         let numbers = encoded.numbers.chunks(self.model.schema().numbers().len().max(1));
@@ -380,10 +436,15 @@ impl Index {
             }
         }
         let mut samples = NormalSamples::default();
-        for (feature, table) in self.model.shared.feed.lookups() {
-            let table = &self.model.tables[table];
+        let mut lookups = self.model.shared.feed.lookups();
+        // A group compares only the vectors of one version, whose rows are the same.
+        lookups.retain(|_| self.share.is_none());
+        let found = KeyRows::of_batch(&self.model, encoded, lookups.iter().copied())?;
+        for (feature, index) in lookups {
+            let table = &self.model.tables[index];
             let keys = &encoded.features[feature];
-            let mut rows = Vec::from_iter(keys.keys.iter().map(|&key| table.find(key))).into_iter();
+            let rows = Vec::from_iter(keys.keys.iter().map(|&key| found.row(index, key)));
+            let mut rows = rows.into_iter();
             let mut floats = vec![0.0; table.dim];
             for (item, hasher) in hashers.iter_mut().enumerate() {
                 for row in rows.by_ref().take(keys.row(item).len()) {
@@ -392,7 +453,7 @@ impl Index {
                 }
             }
         }
-        hashers.iter().map(std::hash::Hasher::finish).collect()
+        Ok(hashers.iter().map(std::hash::Hasher::finish).collect())
     }
 }
 

@@ -6,12 +6,14 @@ use downpour_features::{Encoded, Feature, Pooling};
 use downpour_model::signature::Side;
 use serde::Serialize;
 
+use super::rows::KeyRows;
 use crate::feed::feature_names;
-use crate::table::Table;
 use crate::{Error, Predictor, Result};
 
 /// A feature is worth a warning if more than this share of its keys are unseen.
 const UNSEEN_SHARE_MAX: f64 = 0.5;
+/// The number of items whose counts are fetched together.
+const COUNTED_ITEMS: usize = 1 << 14;
 
 /// How many of the items' keys of one feature have no row in the model.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -57,7 +59,12 @@ pub(super) struct Survey {
 
 impl Survey {
     /// Adds items. `blank` is a row of missing values, whose keys are only stand-ins.
-    pub(super) fn add(&mut self, model: &Predictor, items: &Encoded, blank: &Encoded) {
+    pub(super) fn add(
+        &mut self,
+        model: &Predictor,
+        items: &Encoded,
+        blank: &Encoded,
+    ) -> Result<()> {
         if self.features.is_empty() {
             let names = feature_names(model.schema(), &model.shared.graph).cloned();
             self.features =
@@ -65,18 +72,20 @@ impl Survey {
         }
         let mut lookups = Vec::from_iter(model.independent_lookups());
         lookups.dedup_by_key(|(feature, _)| *feature);
+        let rows = KeyRows::of_batch(model, items, lookups.iter().copied())?;
         for (feature, table) in lookups {
             let stand_ins = blank.features[feature].row(0);
             let counted = &mut self.features[feature];
             for key in items.features[feature].keys.iter().filter(|key| !stand_ins.contains(key)) {
                 counted.keys += 1;
-                counted.unseen += u64::from(!model.tables[table].contains(*key));
+                counted.unseen += u64::from(!rows.is_known(table, *key));
             }
         }
         if let Some(set) = ItemSet::of(model) {
             let ids = &items.features[set.feature];
             self.keys.extend((0..items.rows()).map(|row| ids.row(row).first().copied()));
         }
+        Ok(())
     }
 
     pub(super) fn unseen(&self) -> impl Iterator<Item = &UnseenKeys> {
@@ -112,41 +121,47 @@ impl Survey {
     }
 
     /// Returns the items in descending order of their decayed counts, if the model has an item set.
-    pub(super) fn by_popularity(&self, model: &Predictor) -> Option<Vec<u32>> {
-        let table = ItemSet::of(model).filter(|_| !self.keys.is_empty())?.counts;
+    pub(super) fn by_popularity(&self, model: &Predictor) -> Result<Option<Vec<u32>>> {
+        let Some(set) = ItemSet::of(model).filter(|_| !self.keys.is_empty()) else {
+            return Ok(None);
+        };
         let mut samples = NormalSamples::default();
         let mut rows = vec![Counts::default(); self.keys.len()];
-        for (key, row) in self.keys.iter().zip(&mut rows) {
-            if let Some(key) = *key {
-                table.read(table.find(key), &mut samples, row);
+        for (keys, rows) in self.keys.chunks(COUNTED_ITEMS).zip(rows.chunks_mut(COUNTED_ITEMS)) {
+            let present = Vec::from_iter(keys.iter().flatten().copied());
+            let found = KeyRows::fetch(model, vec![(set.counts, present.as_slice())])?;
+            for (key, row) in keys.iter().zip(rows) {
+                if let Some(key) = *key {
+                    model.tables[set.counts].read(found.row(set.counts, key), &mut samples, row);
+                }
             }
         }
         let counts = item_set::popularity(&rows);
         let mut items = Vec::from_iter(0..counts.len() as u32);
         items.sort_by(|&left, &right| counts[right as usize].total_cmp(&counts[left as usize]));
-        Some(items)
+        Ok(Some(items))
     }
 }
 
 /// The item set of a retrieval model.
-struct ItemSet<'a> {
+struct ItemSet {
     /// The feature with the item's ID.
     feature: usize,
-    embeddings: &'a Table,
-    counts: &'a Table,
+    /// The table of that feature.
+    embeddings: usize,
+    /// The table of the items' counts.
+    counts: usize,
 }
 
-impl<'a> ItemSet<'a> {
-    fn of(model: &'a Predictor) -> Option<Self> {
-        let table = |name: &str| model.tables.iter().find(|table| table.name == name);
+impl ItemSet {
+    fn of(model: &Predictor) -> Option<Self> {
+        let table = |name: &str| model.tables.iter().position(|table| table.name == name);
         let feature = id_feature(model)?;
         let name = &model.schema().features()[feature].table;
         let counts = table(&item_set::counts_table(name))?;
-        (counts.dim == Counts::default().len()).then_some(Self {
-            feature,
-            embeddings: table(name)?,
-            counts,
-        })
+        let embeddings = table(name)?;
+        let has_counts = model.tables[counts].dim == Counts::default().len();
+        has_counts.then_some(Self { feature, embeddings, counts })
     }
 }
 
@@ -179,22 +194,25 @@ pub(super) fn histories(model: &Predictor) -> Vec<(usize, &Feature)> {
 pub(crate) fn skippable_histories(model: &Predictor) -> Option<(usize, Vec<usize>)> {
     // A model that computes IDs may need its lists at their full length.
     let set = ItemSet::of(model).filter(|_| model.ids.is_none())?;
-    let table = model.tables.iter().position(|table| table.name == set.embeddings.name)?;
-    Some((table, histories(model).into_iter().map(|(index, _)| index).collect()))
+    let features = Vec::from_iter(histories(model).into_iter().map(|(index, _)| index));
+    (!features.is_empty()).then_some((set.embeddings, features))
 }
 
 /// Removes the items without a row from the histories of `users`, where they would be noise.
-pub(super) fn skip_unknown_items(model: &Predictor, users: &mut Encoded) {
-    let Some((table, features)) = skippable_histories(model) else { return };
+pub(super) fn skip_unknown_items(model: &Predictor, users: &mut Encoded) -> Result<()> {
+    let Some((table, features)) = skippable_histories(model) else { return Ok(()) };
+    let rows = KeyRows::of_batch(model, users, features.iter().map(|&feature| (feature, table)))?;
     for index in features {
-        users.features[index].retain(|key| model.tables[table].contains(key));
+        users.features[index].retain(|key| rows.is_known(table, key));
     }
+    Ok(())
 }
 
 /// Returns for each of `users` whether the model can use any of its values. The rows must have no
 /// values of items. `blank` is a row of missing values.
-pub(super) fn are_usable(model: &Predictor, users: &Encoded, blank: &Encoded) -> Vec<bool> {
+pub(super) fn are_usable(model: &Predictor, users: &Encoded, blank: &Encoded) -> Result<Vec<bool>> {
     let lookups = model.independent_lookups();
+    let rows = KeyRows::of_batch(model, users, lookups.iter().copied())?;
     let width = blank.numbers.len();
     let is_usable = |row: usize| {
         let keys = |feature: usize| users.features[feature].row(row);
@@ -203,7 +221,7 @@ pub(super) fn are_usable(model: &Predictor, users: &Encoded, blank: &Encoded) ->
         let is_blank = !(0..users.features.len()).any(differs);
         let has_key = lookups.iter().any(|&(feature, table)| {
             let is_own = is_blank || differs(feature);
-            is_own && keys(feature).iter().any(|&key| model.tables[table].contains(key))
+            is_own && keys(feature).iter().any(|&key| rows.is_known(table, key))
         });
         // A number with a stand-in is an ID.
         let mut numbers = users.numbers[row * width..].iter().zip(&blank.numbers);
@@ -212,5 +230,5 @@ pub(super) fn are_usable(model: &Predictor, users: &Encoded, blank: &Encoded) ->
             || numbers.any(|(value, missing)| missing.is_nan() && !value.is_nan())
             || (model.ids.is_none() && model.shared.feed.key_inputs().filter(is_index).any(differs))
     };
-    (0..users.rows()).map(is_usable).collect()
+    Ok((0..users.rows()).map(is_usable).collect())
 }

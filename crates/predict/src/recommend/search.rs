@@ -3,7 +3,6 @@
 //! The scan reads an 8-bit copy of the vectors, which gives an upper bound of each score. Only the
 //! few items whose bound reaches the k-th best score so far are scored with their floats.
 
-use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
@@ -92,9 +91,11 @@ pub(super) fn norm(vector: &[f32]) -> f32 {
 
 /// An item and its score. The better one is smaller, and of equal scores the earlier item is.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Hit {
-    pub(super) item: u32,
-    pub(super) score: f32,
+pub struct Hit {
+    /// The position of the item.
+    pub item: u32,
+    /// Higher is better.
+    pub score: f32,
 }
 
 impl Eq for Hit {}
@@ -142,17 +143,22 @@ impl Query {
     }
 }
 
+/// Pairs consecutive blocks with the positions of their first items, which begin at `start`.
+pub(super) fn consecutive(blocks: &[Block], start: usize) -> impl Iterator<Item = (&Block, usize)> {
+    blocks.iter().zip((start..).step_by(BLOCK_ITEMS))
+}
+
 /// Returns the best items of each query, best first.
-pub(super) fn top(blocks: &[impl Borrow<Block>], queries: &[&Query]) -> Vec<Vec<Hit>> {
+pub(super) fn top(blocks: &[Block], queries: &[&Query]) -> Vec<Vec<Hit>> {
     let mut best = vec![Vec::new(); queries.len()];
-    improve(blocks, 0, queries, &mut best);
+    improve(consecutive(blocks, 0), queries, &mut best);
     best
 }
 
-/// Continues searches that have found `best` in the items before `start`, where `blocks` begin.
-pub(super) fn improve(
-    blocks: &[impl Borrow<Block>],
-    start: usize,
+/// Continues searches that have found `best` in other items. Each block comes with the position of
+/// its first item.
+pub(super) fn improve<'a>(
+    blocks: impl Iterator<Item = (&'a Block, usize)>,
     queries: &[&Query],
     best: &mut [Vec<Hit>],
 ) {
@@ -161,7 +167,7 @@ pub(super) fn improve(
         hits.drain(..).for_each(|hit| scan.keep(hit));
     }
     let mut candidates = Vec::new();
-    for (block, first) in blocks.iter().map(Borrow::borrow).zip((start..).step_by(BLOCK_ITEMS)) {
+    for (block, first) in blocks {
         for scan in &mut scans {
             // The floats arrive from memory while the rest of the block is scanned.
             scan.for_each_candidate(block, first, |index| {

@@ -1,10 +1,12 @@
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
 use serde_json::json;
 
 use super::*;
 use crate::export::Options;
-use crate::onnx::proto::{GraphProto, NodeProto, ValueInfoProto};
 use crate::testing::{self, TinyJob};
-use crate::{Graph, probe};
+use crate::{Placement, probe};
 
 fn assert_matches_brute_force(users: &[f32], items: &[f32], dim: usize, k: usize) {
     let count = (items.len() / dim) as u32;
@@ -50,39 +52,12 @@ fn search_is_exact_where_eight_bits_cannot_tell_items_apart() {
     assert_matches_brute_force(&vec![1.0; 4096], &vec![1.0; 20 * 4096], 4096, 3);
 }
 
-/// Returns the tiny job as a retrieval model whose items are its tags. The user vector is
-/// `user + user`, or `user + tags` if `second` says so.
+/// Returns the tiny job with the network of [`testing::towers`].
 async fn model(directory: &std::path::Path, second: &str) -> Predictor {
-    let node = |input: [&str; 2], output: &str| NodeProto {
-        input: input.map(Into::into).into(),
-        output: vec![output.into()],
-        op_type: "Add".into(),
-        attribute: Vec::new(),
-    };
-    let graph = GraphProto {
-        node: vec![node(["in.user", second], "user"), node(["in.tags", "in.tags"], "item")],
-        name: "towers".into(),
-        initializer: Vec::new(),
-        input: ["in.user", "in.tags"].map(|name| ValueInfoProto::batch(name, &[2])).into(),
-        output: VECTORS.map(|name| ValueInfoProto::batch(name, &[2])).into(),
-    };
-    let inputs = ["user", "tags"].map(|name| {
-        let part = json!({"table": name, "features": [name], "pool": "feature"});
-        json!({"name": format!("in.{name}"), "kind": "rows", "parts": [part]})
-    });
-    let predictions = VECTORS.map(
-        |side| json!({"name": side, "output": side, "start": 0, "width": 2, "sigmoid": false}),
-    );
-    let described =
-        json!({"weights": [], "inputs": inputs, "outputs": VECTORS, "predictions": predictions});
-    let graph = Graph {
-        template: graph.into_model(),
-        ..serde_json::from_value(described).expect("a graph")
-    };
     let mut job = TinyJob::new(&directory.join("checkpoints"));
     job.save(testing::ROWS, 0.1, false).await;
     let path = directory.join("model");
-    let options = Options { graph: Some(graph), ..Options::default() };
+    let options = Options { graph: Some(testing::towers(second)), ..Options::default() };
     job.export(&path, options).await.expect("the export succeeds");
     Predictor::load(&path.to_string_lossy()).expect("the export loads")
 }
@@ -171,4 +146,58 @@ async fn export_has_its_sides_and_an_older_one_gets_them() {
     std::fs::write(&file, json!(features).to_string()).expect("written");
     let older = Predictor::load(&path.to_string_lossy()).expect("the export loads");
     assert_eq!(older.signature(), model.signature());
+}
+
+/// Searches one slice in each of some indexes.
+struct Holders(Vec<(u32, Index)>);
+
+impl OtherSlices for Holders {
+    fn start(&self, searches: Vec<Search>) -> BoxFuture<'static, Result<Vec<Vec<Hit>>>> {
+        let mut all = vec![Vec::new(); searches.len()];
+        for (slice, index) in &self.0 {
+            let found = index.search_slices(&[*slice], searches.clone()).expect("a holder");
+            all.iter_mut().zip(found).for_each(|(all, hits)| all.extend(hits));
+        }
+        Box::pin(std::future::ready(Ok(all)))
+    }
+}
+
+#[tokio::test]
+async fn slices_give_the_lists_of_one_index() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let model = Arc::new(model(directory.path(), "in.user").await);
+    let mut text = String::from("tags,size\n");
+    for item in 0..3500 {
+        let name = match item {
+            1500 => "a".into(),
+            2500 => "b".into(),
+            _ => item.to_string(),
+        };
+        text += &format!("{name},{}\n", item % 500);
+    }
+    let path = directory.path().join("items.csv");
+    std::fs::write(&path, text).expect("written");
+    let catalog = Catalog::read(&[path.to_string_lossy().into_owned()], Some("tags"));
+    let catalog = Arc::new(catalog.expect("a catalog"));
+    let member = |member: u32, holders: Vec<(u32, Index)>| {
+        let placement = Placement::new(3, 1, member).expect("a placement");
+        let share = Share { placement, others: Arc::new(Holders(holders)) };
+        Index::in_group(model.clone(), catalog.clone(), None, share).expect("an index")
+    };
+    // Slice 2 answers twice, as after a slow call.
+    let entry = member(0, [1, 2, 2].map(|slice| (slice, member(slice, Vec::new()))).into());
+    assert!(entry.search_slices(&[1], Vec::new()).is_err());
+    let whole = Index::new(model.clone(), catalog.clone(), None).expect("an index");
+    let user = json!({"user": "ada", "price": null});
+    for request in [
+        json!({"user": user, "k": 3000}),
+        json!({"user": user, "filter": "size = 0", "exclude": ["b", 2000]}),
+        json!({"user": user, "candidates": ["a", 3400, 7, 2100], "filter": "size < 400"}),
+        json!({"user": user, "candidates": []}),
+        json!({"similar_to": "a"}),
+    ] {
+        let requests = [(Request::parse(request).expect("a request"), None)];
+        let expected = whole.recommend(&requests).expect("a list");
+        assert_eq!(entry.recommend(&requests).expect("a list"), expected);
+    }
 }

@@ -38,8 +38,9 @@ impl TiledSearch {
             for (queries, best) in queries.chunks(share).zip(self.best.chunks_mut(share)) {
                 let batches = queries.chunks(BATCH_USERS).zip(best.chunks_mut(BATCH_USERS));
                 scope.spawn(move || {
-                    batches
-                        .for_each(|(queries, best)| search::improve(blocks, start, queries, best));
+                    batches.for_each(|(queries, best)| {
+                        search::improve(search::consecutive(blocks, start), queries, best)
+                    });
                 });
             }
         });

@@ -136,7 +136,7 @@ impl<'a> Towers<'a> {
                 chunk.batch.column_by_name(name).is_some_and(|array| array.data_type().is_null())
             });
         }
-        known::skip_unknown_items(self.model, &mut encoded);
+        known::skip_unknown_items(self.model, &mut encoded)?;
         Ok(encoded)
     }
 

@@ -1,6 +1,7 @@
 //! What the servers of a group send each other, as Protocol Buffers in the bodies of HTTP requests.
 
 use bytes::Bytes;
+use downpour_predict::recommend::{Hit, Search};
 use downpour_predict::{TableKeys, TableRows};
 use prost::Message;
 
@@ -8,6 +9,8 @@ use prost::Message;
 pub const STATUS_ROUTE: &str = "/peer/status";
 /// The route of a [`RowsRequest`].
 pub const ROWS_ROUTE: &str = "/peer/rows";
+/// The route of a [`SearchRequest`].
+pub const SEARCH_ROUTE: &str = "/peer/search";
 /// The most that the keys and rows of one call may take, by [`call_bytes`].
 pub(crate) const CALL_BYTES_MAX: usize = 4 << 20;
 /// The largest message.
@@ -94,6 +97,22 @@ pub(crate) struct Status {
     /// Whether the peer's own calls reach the caller.
     #[prost(bool, tag = "2")]
     pub(crate) reaches_caller: bool,
+    /// `None` if the peer has no catalog.
+    #[prost(message, optional, tag = "8")]
+    pub(crate) catalog: Option<CatalogStatus>,
+}
+
+/// The catalog of one server, and the vectors that it has.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct CatalogStatus {
+    #[prost(message, required, tag = "1")]
+    pub(crate) editions: Report,
+    /// The name of the catalog that it has read last, or nothing at first.
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
+    /// Whether it has yet to compute the vectors of a version that it serves.
+    #[prost(bool, tag = "3")]
+    pub(crate) is_computing: bool,
 }
 
 /// The versions of one model at one server.
@@ -164,6 +183,90 @@ impl From<TableRows> for Rows {
     fn from(rows: TableRows) -> Self {
         let values = Vec::from_iter(rows.values.iter().flat_map(|value| value.to_le_bytes()));
         Self { found: rows.found, values: values.into() }
+    }
+}
+
+/// Asks a peer for the best items of some slices, by one version of a model and of the catalog.
+#[derive(Clone, PartialEq, Message)]
+pub struct SearchRequest {
+    /// The sender.
+    #[prost(message, required, tag = "1")]
+    pub caller: Caller,
+    /// The model's position in [`Identity::models`].
+    #[prost(uint32, tag = "2")]
+    pub model: u32,
+    /// The [qualified version](downpour_predict::Predictor::qualified_version).
+    #[prost(string, tag = "3")]
+    pub version: String,
+    /// The name of the catalog, which has its checksum.
+    #[prost(string, tag = "4")]
+    pub catalog: String,
+    /// The slices, all of which the peer must hold.
+    #[prost(uint32, repeated, tag = "5")]
+    pub slices: Vec<u32>,
+    /// The searches, which share one pass over the vectors.
+    #[prost(message, repeated, tag = "6")]
+    pub searches: Vec<Query>,
+}
+
+/// A [`Search`] on the wire.
+#[derive(Clone, PartialEq, Message)]
+pub struct Query {
+    #[prost(float, repeated, tag = "1")]
+    vector: Vec<f32>,
+    #[prost(bool, tag = "2")]
+    normalizes: bool,
+    #[prost(uint32, tag = "3")]
+    k: u32,
+    #[prost(string, optional, tag = "4")]
+    filter: Option<String>,
+    #[prost(fixed32, repeated, tag = "5")]
+    excluded: Vec<u32>,
+    /// An empty list of candidates allows no item.
+    #[prost(bool, tag = "6")]
+    has_candidates: bool,
+    #[prost(fixed32, repeated, tag = "7")]
+    candidates: Vec<u32>,
+}
+
+impl From<Search> for Query {
+    fn from(search: Search) -> Self {
+        let Search { vector, normalizes, k, filter, excluded, candidates } = search;
+        let has_candidates = candidates.is_some();
+        let candidates = candidates.unwrap_or_default();
+        Self { vector, normalizes, k: k as u32, filter, excluded, has_candidates, candidates }
+    }
+}
+
+impl From<Query> for Search {
+    fn from(query: Query) -> Self {
+        let Query { vector, normalizes, k, filter, excluded, has_candidates, candidates } = query;
+        let candidates = has_candidates.then_some(candidates);
+        Self { vector, normalizes, k: k as usize, filter, excluded, candidates }
+    }
+}
+
+/// The answer to a [`SearchRequest`], with one entry for each of its searches. The largest one, of
+/// 64 times 10,000 items, is just below [`MESSAGE_BYTES_MAX`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct SearchResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) found: Vec<Hits>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Hits {
+    /// Rows of the catalog.
+    #[prost(fixed32, repeated, tag = "1")]
+    pub(crate) items: Vec<u32>,
+    #[prost(float, repeated, tag = "2")]
+    pub(crate) scores: Vec<f32>,
+}
+
+impl From<Vec<Hit>> for Hits {
+    fn from(hits: Vec<Hit>) -> Self {
+        let (items, scores) = hits.into_iter().map(|hit| (hit.item, hit.score)).unzip();
+        Self { items, scores }
     }
 }
 

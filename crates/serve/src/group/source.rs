@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use downpour_node::metrics::IntCounter;
 use downpour_predict::{Error, Placement, Result, RowSource, TableKeys, TableLayout, TableRows};
-use prost::Message as _;
+use prost::Message;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -78,11 +78,62 @@ impl RowSource for Source {
 impl Source {
     /// Fills in all of `lookups`, or fails.
     async fn gather(self, mut lookups: Vec<Lookup>) -> Result<Vec<Lookup>> {
-        let links = &self.peers.links;
         let keys: usize = lookups.iter().map(|lookup| lookup.keys.len()).sum();
-        let delay = HEDGE_DELAY + HEDGE_DELAY_PER_KEY * keys as u32;
-        let slices = lookups.iter().flat_map(|lookup| &lookup.slices).copied().collect();
-        let mut attempts = Attempts::new(self.peers.placement, slices);
+        let call = Call {
+            route: ROWS_ROUTE,
+            model: self.model,
+            version: &self.version,
+            slices: lookups.iter().flat_map(|lookup| &lookup.slices).copied().collect(),
+            work: HEDGE_DELAY_PER_KEY * keys as u32,
+        };
+        let request = |lookups: &Vec<Lookup>, member: u32, slices: &Slices| {
+            self.request(member, slices, lookups)
+        };
+        let accept = |lookups: &mut Vec<Lookup>, slices: &Slices, response: RowsResponse| {
+            fill(lookups, slices, &response)
+        };
+        self.peers.ask(call, &mut lookups, request, accept).await?;
+        Ok(lookups)
+    }
+
+    fn request(&self, member: u32, slices: &Slices, lookups: &[Lookup]) -> RowsRequest {
+        let keys_of = |lookup: &Lookup| Keys {
+            table: lookup.table as u32,
+            keys: lookup.positions(slices).map(|position| lookup.keys[position]).collect(),
+        };
+        RowsRequest {
+            caller: self.peers.caller(member),
+            model: self.model as u32,
+            version: self.version.to_string(),
+            tables: lookups.iter().map(keys_of).collect(),
+        }
+    }
+}
+
+/// A question to one holder of each of `slices`.
+pub(super) struct Call<'a> {
+    pub(super) route: &'static str,
+    pub(super) model: usize,
+    pub(super) version: &'a str,
+    pub(super) slices: Slices,
+    /// How long the holders may need for their answers, besides [`HEDGE_DELAY`].
+    pub(super) work: Duration,
+}
+
+impl Peers {
+    /// Sends `request` for some slices to their holders, until `accept` has added an answer for
+    /// every slice to `state`. It may get several answers for a slice.
+    pub(super) async fn ask<State, Request: Message, Response: Message + Default + 'static>(
+        self: &Arc<Self>,
+        call: Call<'_>,
+        state: &mut State,
+        request: impl Fn(&State, u32, &Slices) -> Request,
+        accept: impl Fn(&mut State, &Slices, Response) -> std::result::Result<(), Failure>,
+    ) -> Result<()> {
+        let Call { route, model, version, slices, work } = call;
+        let links = &self.links;
+        let delay = HEDGE_DELAY + work;
+        let mut attempts = Attempts::new(self.placement, slices);
         let mut failures = BTreeMap::<u32, Failure>::new();
         let mut calls = JoinSet::new();
         let mut deadline = Instant::now() + TIMEOUT;
@@ -90,10 +141,15 @@ impl Source {
         let mut unasked = attempts.pending.clone();
         let mut is_retry = false;
         while !attempts.pending.is_empty() {
-            let rank = |member: u32| links[member as usize].rank(self.model, &self.version);
+            let rank = |member: u32| links[member as usize].rank(model, version);
             for (member, slices) in attempts.assign(std::mem::take(&mut unasked), rank) {
-                self.peers.retries.inc_by(is_retry.into());
-                calls.spawn(self.call(member, slices, &lookups));
+                self.retries.inc_by(is_retry.into());
+                let body = request(&*state, member, &slices).encode_to_vec();
+                let peers = self.clone();
+                calls.spawn(async move {
+                    let link = &peers.links[member as usize];
+                    (member, slices, link.call::<Response>(route, body.into()).await)
+                });
                 deadline = Instant::now() + delay + TIMEOUT;
                 hedge_at = Some(Instant::now() + delay);
             }
@@ -101,7 +157,7 @@ impl Source {
             let finished = timeout_at(hedge_at.unwrap_or(deadline), calls.join_next()).await;
             match finished {
                 Ok(Some(Ok((member, slices, response)))) => {
-                    match response.and_then(|response| fill(&mut lookups, &slices, &response)) {
+                    match response.and_then(|response| accept(&mut *state, &slices, response)) {
                         Ok(()) => attempts.finish(&slices),
                         Err(failure) => {
                             links[member as usize].suspect();
@@ -120,46 +176,21 @@ impl Source {
                 _ => return Err(self.unavailable(&attempts.pending, &failures)),
             }
         }
-        Ok(lookups)
-    }
-
-    fn call(
-        &self,
-        member: u32,
-        slices: Slices,
-        lookups: &[Lookup],
-    ) -> impl Future<Output = (u32, Slices, std::result::Result<RowsResponse, Failure>)> + use<>
-    {
-        let keys_of = |lookup: &Lookup| Keys {
-            table: lookup.table as u32,
-            keys: lookup.positions(&slices).map(|position| lookup.keys[position]).collect(),
-        };
-        let request = RowsRequest {
-            caller: self.peers.caller(member),
-            model: self.model as u32,
-            version: self.version.to_string(),
-            tables: lookups.iter().map(keys_of).collect(),
-        };
-        let body = request.encode_to_vec().into();
-        let peers = self.peers.clone();
-        async move {
-            let response = peers.links[member as usize].call(ROWS_ROUTE, body).await;
-            (member, slices, response)
-        }
+        Ok(())
     }
 
     fn unavailable(&self, pending: &Slices, failures: &BTreeMap<u32, Failure>) -> Error {
         let slice = pending.first().copied().unwrap_or_default();
-        let causes = self.peers.placement.holders(slice).map(|member| {
+        let causes = self.placement.holders(slice).map(|member| {
             let cause = failures.get(&member).map_or("timed out", |failure| &failure.message);
-            format!("{}: {cause}", self.peers.links[member as usize])
+            format!("{}: {cause}", self.links[member as usize])
         });
         let causes = Vec::from_iter(causes).join("; ");
         Error::Unavailable(format!("no copy of slice {slice} answers ({causes})"))
     }
 }
 
-type Slices = BTreeSet<u32>;
+pub(super) type Slices = BTreeSet<u32>;
 
 /// Chooses whom to ask for which slices. No peer is asked twice for the same slice.
 struct Attempts {
