@@ -99,6 +99,7 @@ nav:
   - Operations:
       - Run a cluster: operations/cluster.md
       - Kubernetes: operations/kubernetes.md
+      - Large models on Kubernetes: operations/serving-groups.md
       - Secure a cluster: guides/security.md
       - Sizing: operations/sizing.md
       - Plan a large cluster: guides/capacity.md

@@ -12,7 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent
 # The overlays add the image's tag.
-VALUES = "image=downpour,serving.job=clicks,certManager=true"
+VALUES = "image=downpour,serving.job=clicks,serving.groups.a.servers=4,certManager=true"
 # Each source in chart/, and the file that it becomes.
 OUTPUTS = {
     "files/coordinator.toml": "base/config/coordinator.toml",
@@ -27,6 +27,7 @@ OUTPUTS = {
     "templates/network.yaml": "base/network.yaml",
     "templates/ps.yaml": "base/ps.yaml",
     "templates/psctl.yaml": "base/psctl.yaml",
+    "templates/serve-group.yaml": "serving-group/group.yaml",
     "templates/serve-network.yaml": "serving/network.yaml",
     "templates/serve.yaml": "serving/serve.yaml",
     "templates/service-accounts.yaml": "base/service-accounts.yaml",

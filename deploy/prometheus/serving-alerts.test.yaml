@@ -59,3 +59,42 @@ tests:
           - exp_labels: {job: b, severity: critical}
             exp_annotations:
               summary: More than 1% of the requests fail in the server.
+  - interval: 1m
+    input_series:
+      - {series: 'downpour_serve_slice_copies{job="lost", instance="a"}', values: 2x37 0x2}
+      - {series: 'downpour_serve_slice_copies_wanted{job="lost", instance="a"}', values: 2x40}
+      - {series: 'downpour_serve_model_info{job="lost", instance="a", version="1"}', values: 1x40}
+      - {series: 'downpour_serve_slice_copies{job="short", instance="a"}', values: 1x40}
+      - {series: 'downpour_serve_slice_copies_wanted{job="short", instance="a"}', values: 2x40}
+      - {series: 'downpour_serve_model_info{job="short", instance="a", version="1"}', values: 1x40}
+      - {series: 'downpour_serve_slice_copies{job="loading", instance="a"}', values: _x30 0x9}
+      - {series: 'downpour_serve_slice_copies_wanted{job="loading", instance="a"}', values: 2x40}
+      - {series: 'downpour_serve_slice_copies{job="whole", instance="a"}', values: 2x40}
+      - {series: 'downpour_serve_slice_copies_wanted{job="whole", instance="a"}', values: 2x40}
+      - {series: 'downpour_serve_model_info{job="whole", instance="a", version="1"}', values: 1x40}
+      - {series: 'downpour_serve_slice_copies{job="alone", instance="a"}', values: 0x40}
+      - {series: 'downpour_serve_slice_copies_wanted{job="alone", instance="a"}', values: 0x40}
+      - {series: 'downpour_serve_model_info{job="alone", instance="a", version="1"}', values: 1x40}
+      - {series: 'downpour_serve_peer_retries_total{job="short"}', values: 0+10x40}
+      - {series: 'downpour_serve_fetch_seconds_count{job="short"}', values: 0+100x40}
+      - {series: 'downpour_serve_peer_retries_total{job="whole"}', values: 0+1x40}
+      - {series: 'downpour_serve_fetch_seconds_count{job="whole"}', values: 0+100x40}
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: DownpourSliceUnavailable
+        exp_alerts:
+          - exp_labels: {job: lost, severity: critical}
+            exp_annotations:
+              summary: A server of the group reaches no copy of a slice, and answers with status 503.
+      - eval_time: 40m
+        alertname: DownpourSliceUnderReplicated
+        exp_alerts:
+          - exp_labels: {job: short, severity: warning}
+            exp_annotations:
+              summary: A slice of the group has fewer copies than it should.
+      - eval_time: 40m
+        alertname: DownpourPeersSlow
+        exp_alerts:
+          - exp_labels: {job: short, severity: warning}
+            exp_annotations:
+              summary: More than 5% of the fetches have to ask a second copy.

@@ -48,3 +48,32 @@ groups:
           severity: critical
         annotations:
           summary: More than 1% of the requests fail in the server.
+      # The rest is for groups; see docs/operations/serving-groups.md#alerts. A server that has no
+      # version yet is exempt from this alert, because a new group takes a while to load.
+      - alert: DownpourSliceUnavailable
+        expr: >
+          min by (job) (downpour_serve_slice_copies
+          and downpour_serve_slice_copies_wanted > 0
+          and on (job, instance) downpour_serve_model_info) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A server of the group reaches no copy of a slice, and answers with status 503.
+      # A rolling restart lacks a copy nearly all the time, so `for` must be longer than one.
+      - alert: DownpourSliceUnderReplicated
+        expr: max by (job) (downpour_serve_slice_copies_wanted - downpour_serve_slice_copies) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: A slice of the group has fewer copies than it should.
+      - alert: DownpourPeersSlow
+        expr: >
+          sum by (job) (rate(downpour_serve_peer_retries_total[5m]))
+          / sum by (job) (rate(downpour_serve_fetch_seconds_count[5m])) > 0.05
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: More than 5% of the fetches have to ask a second copy.

@@ -24,6 +24,7 @@ from downpour.optim import SGD
 
 ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "deploy/prometheus/serving-alerts.yaml"
+DASHBOARD = ROOT / "deploy/grafana/serving.json"
 CLIENTS = Path(os.environ.get("DOWNPOUR_TEST_CLIENTS", ROOT / ".cache/venv/clients/bin/python"))
 SCHEMA = {
     "dim": DIM,
@@ -257,7 +258,8 @@ def test_shifted_feature_is_reported_by_name(training: Training, tmp_path: Path)
     assert [feature["name"] for feature in report["features"] if feature["drifted"]] == ["price"]
     assert 'downpour_serve_drifted{kind="feature",name="price"} 1\n' in metrics
 
-    assert all(name in metrics for name in re.findall(r"downpour_serve_\w+", RULES.read_text()))
+    queries = RULES.read_text() + DASHBOARD.read_text()
+    assert all(name in metrics for name in re.findall(r"downpour_serve_\w+", queries))
 
 
 @pytest.mark.full

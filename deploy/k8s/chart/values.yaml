@@ -57,6 +57,7 @@ serving:
   job: ""
   # More options of `downpour-serve`.
   args: []
+  # The limits of the autoscaler. They do not apply to groups.
   minReplicas: 2
   maxReplicas: 10
   resources:
@@ -65,6 +66,17 @@ serving:
       memory: 1Gi
     limits:
       memory: 2Gi
+  # The local disk of each server. It needs room for three copies of the weights that it holds.
+  scratchSize: 20Gi
+  # A Secret with tls.crt and tls.key, which turns on TLS. Groups also need its ca.crt, and the name
+  # *.RELEASE-serve-peers.NAMESPACE.svc in the certificate.
+  tlsSecret: ""
+  # Groups of servers that hold the model together, such as `{a: {servers: 6}}`. A group has 2
+  # `copies` of each slice by default. It can have its own `args`, `resources`, `scratchSize`,
+  # `tlsSecret`, `nodeSelector` and `tolerations`.
+  groups: {}
+  # The group that gets the requests. If it is empty, they go to servers that each hold the whole model.
+  activeGroup: ""
 
 podMonitor:
   # Needs the Prometheus Operator.

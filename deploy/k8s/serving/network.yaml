@@ -14,7 +14,10 @@ spec:
     matchLabels:
       app.kubernetes.io/name: downpour
       app.kubernetes.io/instance: downpour
-      app.kubernetes.io/component: model-server
+    matchExpressions:
+      - key: app.kubernetes.io/component
+        operator: In
+        values: [model-server, model-group]
   policyTypes: [Ingress]
   ingress:
     - from:

@@ -174,7 +174,7 @@ spec:
         - name: checkpoints
           persistentVolumeClaim:
             claimName: downpour-checkpoints
-        # Needs room for three copies of the model's weights.
+        # Needs room for three copies of the weights that this server holds.
         - name: tmp
           emptyDir:
             sizeLimit: 20Gi

@@ -12,7 +12,7 @@ from pathlib import Path
 import kubernetes_validate
 import yaml
 
-from manifests import ROOT, Objects, Pod, environment, quantity, render, render_chart
+from manifests import ROOT, Objects, Pod, chart_command, environment, quantity, render, render_chart
 
 # The oldest supported Kubernetes version and the newest one with schemas.
 VERSIONS = ("1.29", "1.37")
@@ -26,17 +26,37 @@ TERMINATED = 143
 COMBINATIONS = (
     ("dev", "dev/training", "serving"),
     ("dev", "online/training", "online/serving"),
-    ("dev", "python"),
+    ("dev", "python", "serving-group"),
     ("prod", "prod/training"),
 )
 # The certificate of each component. Model servers do not connect to the cluster.
 ROLES = {"coordinator": "coordinator", "parameter-server": "server", "worker": "worker", "psctl": "operator"}
 # Two releases that between them use every optional part of the chart.
 RELEASES = {
-    "ads": (f"--values={ROOT}/chart/examples/gpu.yaml", "--set=server.env.DOWNPOUR_TRANSFER_BYTES_PER_S=100000000"),
-    "feed": (f"--values={ROOT}/chart/examples/trial.yaml", "--set=storage.bucket=s3://bucket/feed"),
+    "ads": (
+        f"--values={ROOT}/chart/examples/gpu.yaml",
+        "--set=server.env.DOWNPOUR_TRANSFER_BYTES_PER_S=100000000",
+        "--set=serving.tlsSecret=ads-serve-tls",
+    ),
+    "feed": (
+        f"--values={ROOT}/chart/examples/trial.yaml",
+        "--set=storage.bucket=s3://bucket/feed",
+        "--set=serving.groups.b.servers=6,serving.groups.b.copies=3,serving.groups.b.resources.requests.cpu=4",
+        "--set=serving.activeGroup=b",
+    ),
 }
-OPTIONAL_PARTS = "--set=serving.job=clicks,podMonitor.enabled=true,certManager=true"
+OPTIONAL_PARTS = "--set=serving.job=clicks,serving.groups.a.servers=3,podMonitor.enabled=true,certManager=true"
+# Changes to OPTIONAL_PARTS that the chart must refuse, and words of each error.
+REFUSED_VALUES = {
+    "serving.activeGroup=b": "no such group",
+    "serving.activeGroup=a,serving.groups.a=null": "no such group",
+    "serving.job=": "needs serving.job",
+    "serving.groups.a.copies=1": "at least 2 copies",
+    "serving.groups.a.copies=4": "no more copies than servers",
+    "serving.groups.b.copies=2": "servers",
+    "serving.groups.a.replicas=4": "replicas",
+    f"serving.groups.{'b' * 43}.servers=2": "52 characters",
+}
 # Kubernetes has no schemas for these.
 CUSTOM_KINDS = ("Certificate", "Issuer", "PodMonitor")
 # The seconds that `psctl run` may take after SIGTERM to stop its workers and to save the job.
@@ -57,6 +77,7 @@ def main():
         report(" + ".join(combination), check_overlay(Objects([item for name in names for item in rendered[name]])))
     report("cert-manager", check_certificates())
     report("chart", check_chart())
+    report("values", check_refused_values())
     report("run", check_run())
 
 
@@ -130,6 +151,14 @@ def check_chart():
                     yield f"{pod.name}: the release has no claim for the volume {volume['name']}"
 
 
+def check_refused_values():
+    for values, words in REFUSED_VALUES.items():
+        command = chart_command("ads", OPTIONAL_PARTS, f"--set={values}")
+        result = subprocess.run(command, check=False, capture_output=True, text=True)
+        if result.returncode == 0 or words not in result.stderr:
+            yield f"{values} must be refused with the words {words!r}, found {result.stderr!r}"
+
+
 def check_gpus(objects, expected):
     for pod in objects.pods():
         if pod.labels["app.kubernetes.io/component"] != "worker":
@@ -199,6 +228,7 @@ def check_cluster(objects, release):
         for resource in objects.of(kind):
             yield from check_selector(resource, objects)
     yield from check_connectivity(objects)
+    yield from check_routing(objects, release)
     for item in objects.of("StatefulSet"):
         for claim in item["spec"].get("volumeClaimTemplates", []):
             if "app.kubernetes.io/version" in claim["metadata"].get("labels", {}):
@@ -273,6 +303,25 @@ def check_connectivity(objects):
                     yield f"no policy lets {caller.name} reach {callee.name}"
 
 
+def check_routing(objects, release):
+    """Requests must go to the Deployment or to one group, and no Deployment may idle beside that group."""
+    servers = [pod for pod in objects.pods() if pod.component in ("model-server", "model-group")]
+    if not servers:
+        return
+    selector = {"matchLabels": objects.get("Service", f"{release}-serve")["spec"]["selector"]}
+    selected = [pod.name for pod in servers if matches(selector, pod.labels)]
+    if len(selected) != 1:
+        yield f"{release}-serve must select one Deployment or group, found {selected}"
+    if any(pod.component == "model-server" and pod.name not in selected for pod in servers):
+        yield "remove the Deployment of model servers, which gets no requests"
+    clients = objects.get("NetworkPolicy", f"{release}-serve")["spec"]["podSelector"]
+    for pod in servers:
+        if not matches(clients, pod.labels):
+            yield f"no policy lets clients reach {pod.name}"
+        if not all(matches(item["spec"]["selector"], pod.labels) for item in objects.of("PodMonitor")):
+            yield f"the PodMonitor does not select {pod.name}"
+
+
 def allows(policy, caller, callee):
     port = callee.spec["containers"][0]["ports"][0]["name"]
     rules = policy["spec"].get("ingress", []) if matches(policy["spec"]["podSelector"], callee.labels) else []
@@ -328,6 +377,9 @@ def check_tls(pod, objects):
         expected = {environment(container, objects).get("DOWNPOUR_TLS_DIR"): f"{pod.release}-tls-{role}"}
     else:
         expected = {"/etc/downpour-token": f"{pod.release}-serve-token"}
+        for name, path in options_of(container).items():
+            if name.startswith("--tls-"):
+                expected[str(Path(path).parent)] = f"{pod.release}-serve-tls"
     if mounted != expected:
         yield f"it must mount only the Secret of its role: expected {expected}, found {mounted}"
     if role and any(mount["name"] == "startup" for mount in container["volumeMounts"]):
@@ -338,6 +390,10 @@ def settings_of(pod, objects):
     (config,) = [volume["configMap"]["name"] for volume in pod.spec["volumes"] if "configMap" in volume]
     (text,) = [text for name, text in objects.get("ConfigMap", config)["data"].items() if name.endswith(".toml")]
     return tomllib.loads(text)
+
+
+def options_of(container):
+    return dict(argument.split("=", 1) for argument in container["args"])
 
 
 def check_model_server(pod, objects):
@@ -354,8 +410,45 @@ def check_model_server(pod, objects):
         yield "every mount but /tmp must be read-only"
     if pod.spec["terminationGracePeriodSeconds"] < (settings["drain_ms"] + settings["shutdown_ms"]) / 1000 + 10:
         yield "the grace period is shorter than the drain and the shutdown"
-    if settings["threads"] != max(1, int(quantity(container["resources"]["requests"]["cpu"]))):
+    threads = int(environment(container, objects).get("DOWNPOUR_THREADS", settings["threads"]))
+    if threads != max(1, int(quantity(container["resources"]["requests"]["cpu"]))):
         yield "threads must equal the CPU request"
+    # Kubernetes refuses to evict a pod that has two budgets.
+    budgets = [item["spec"] for item in objects.of("PodDisruptionBudget")]
+    budgets = [budget for budget in budgets if matches(budget["selector"], pod.labels)]
+    if len(budgets) != 1:
+        yield f"it must have one disruption budget, found {len(budgets)}"
+    elif pod.component == "model-group":
+        yield from check_group(pod, budgets[0], objects)
+
+
+def check_group(pod, budget, objects):
+    (container,) = pod.spec["containers"]
+    spec = pod.owner["spec"]
+    options = options_of(container)
+    servers = spec["replicas"]
+    copies = int(options["--copies"])
+    yield from check_headless(objects.get("Service", spec["serviceName"]))
+    peers = [f"{pod.name}-{index}.{spec['serviceName']}.$(POD_NAMESPACE).svc:8080" for index in range(servers)]
+    if options["--peers"].split(",") != peers:
+        yield "--peers must list the pods of the StatefulSet in their order"
+    fields = {f"$({item['name']})": item["valueFrom"]["fieldRef"] for item in container["env"] if "valueFrom" in item}
+    if fields.get(options["--member"]) != {"fieldPath": "metadata.labels['apps.kubernetes.io/pod-index']"}:
+        yield "--member must be the index of the pod"
+    if not 0 < budget["maxUnavailable"] < copies:
+        yield "the disruption budget must allow an eviction, and keep a copy of every slice"
+    if [other.name for other in objects.pods() if matches(budget["selector"], other.labels)] != [pod.name]:
+        yield "the disruption budget must count the pods of this group alone"
+    if spec["podManagementPolicy"] != "Parallel":
+        yield "podManagementPolicy must be Parallel, because the first pod is not ready alone"
+    if container["readinessProbe"]["httpGet"]["path"] != "/readyz":
+        yield "the readiness probe must be /readyz, which waits for a holder of every slice"
+    if spec["selector"]["matchLabels"].get("downpour/layout") != f"{servers}-servers-{copies}-copies":
+        yield "the selector must have the numbers of servers and copies, so that they cannot change"
+    if not any(allows(policy, pod, pod) for policy in objects.of("NetworkPolicy")):
+        yield "no policy lets its pods reach each other"
+    if ("--tls-cert" in options) != ("--tls-peer-ca" in options):
+        yield "--tls-cert and --tls-peer-ca must be set together"
 
 
 def check_python_worker(pod, objects):

@@ -2,7 +2,8 @@
 
 Runs the commands of deploy/k8s/README.md, then restarts and upgrades a cluster while workers and
 `psctl verify` push to it. With `python`, the workers run Python, and model servers follow them.
-`chart` installs two Helm releases side by side, and `run` disrupts a Job that is a whole run.
+`chart` installs two Helm releases side by side, `group` restarts and resizes a group of model
+servers under load, and `run` disrupts a Job that is a whole run.
 Works on a copy of the manifests, in new namespaces that it deletes.
 """
 
@@ -21,6 +22,7 @@ from pathlib import Path
 
 import yaml
 
+import groups
 import releases
 import whole_run
 from harness import (
@@ -35,12 +37,14 @@ from harness import (
     readme_sections,
     replace,
     run,
+    start_pod,
+    stop_pod,
     wait_for,
 )
 from manifests import ROOT, Objects, render
 
 OVERLAYS = ("dev", "prod", "python")
-SCENARIOS = (*OVERLAYS, "chart", "run")
+SCENARIOS = (*OVERLAYS, "chart", "group", "run")
 RESTARTED = ("statefulset/downpour-coordinator", "statefulset/downpour-ps")
 WORKERS = "--selector=app.kubernetes.io/component=worker"
 EXAMPLES = """examples:
@@ -103,6 +107,8 @@ def main():
 def run_scenario(cluster, scenario, arguments):
     if scenario == "chart":
         return releases.run_releases(cluster, arguments.image)
+    if scenario == "group":
+        return groups.run_groups(cluster, arguments.image)
     if scenario == "run":
         return whole_run.run_jobs(cluster, arguments.image)
     cluster.configure(scenario, arguments.image)
@@ -334,27 +340,6 @@ def worker_pods(cluster):
 
 def worker_steps(cluster):
     return {worker["name"]: worker["clock"] for worker in cluster.psctl("worker", "list") if worker["job"] == "clicks"}
-
-
-def start_pod(cluster, name, template, *command):
-    """Starts a pod whose command prints a JSON report after SIGINT."""
-    template["metadata"]["name"] = name
-    template["spec"]["restartPolicy"] = "Never"
-    template["spec"]["containers"][0]["command"] = ["sh", "-c", 'exec "$@" > /dev/termination-log', "sh", *command]
-    cluster.kubectl("create", "--filename=-", input=json.dumps({"apiVersion": "v1", "kind": "Pod", **template}))
-
-
-def stop_pod(cluster, name):
-    """Stops a pod of `start_pod`, and returns its report."""
-
-    def exit_state():
-        return cluster.get("pod", name)["status"]["containerStatuses"][0]["state"].get("terminated")
-
-    expect(not exit_state(), f"pod {name} ended early: {exit_state()}\n{cluster.kubectl('logs', name)}")
-    cluster.kubectl("exec", name, "--", "sh", "-c", "kill -INT 1")
-    state = wait_for(f"pod {name} exits", exit_state)
-    expect(state["exitCode"] == 0, f"pod {name} failed: {state}\n{cluster.kubectl('logs', name)}")
-    return json.loads(state["message"])
 
 
 def start_verify(cluster):

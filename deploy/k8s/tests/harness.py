@@ -72,7 +72,11 @@ def readme_sections():
 
 def readme_blocks(title):
     """Returns the `sh` blocks of a section of the README, except those marked as not tested."""
-    blocks = re.findall(r"(<!-- not tested: [^\n]*\n)?```sh\n(.*?)```", readme_sections()[title], re.DOTALL)
+    return shell_blocks(readme_sections()[title])
+
+
+def shell_blocks(text):
+    blocks = re.findall(r"(<!-- not tested: [^\n]*\n)?```sh\n(.*?)```", text, re.DOTALL)
     return [block for exempt, block in blocks if not exempt]
 
 
@@ -131,3 +135,24 @@ class Sandbox:
         self.kubectl("delete", "statefulsets,jobs,deployments", "--all")
         self.kubectl("delete", "pods", "--all", "--now", "--ignore-not-found")
         run("kubectl", "delete", "namespace", self.namespace, "--ignore-not-found")
+
+
+def start_pod(cluster, name, template, *command):
+    """Starts a pod whose command prints a JSON report after SIGINT."""
+    template["metadata"]["name"] = name
+    template["spec"]["restartPolicy"] = "Never"
+    template["spec"]["containers"][0]["command"] = ["sh", "-c", 'exec "$@" > /dev/termination-log', "sh", *command]
+    cluster.kubectl("create", "--filename=-", input=json.dumps({"apiVersion": "v1", "kind": "Pod", **template}))
+
+
+def stop_pod(cluster, name):
+    """Stops a pod of `start_pod`, and returns its report."""
+
+    def exit_state():
+        return cluster.get("pod", name)["status"]["containerStatuses"][0]["state"].get("terminated")
+
+    expect(not exit_state(), f"pod {name} ended early: {exit_state()}\n{cluster.kubectl('logs', name)}")
+    cluster.kubectl("exec", name, "--", "sh", "-c", "kill -INT 1")
+    state = wait_for(f"pod {name} exits", exit_state)
+    expect(state["exitCode"] == 0, f"pod {name} failed: {state}\n{cluster.kubectl('logs', name)}")
+    return json.loads(state["message"])

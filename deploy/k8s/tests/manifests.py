@@ -17,7 +17,11 @@ def render(directory):
 
 def render_chart(release, *options):
     """Returns all objects of a release of the chart."""
-    return objects_from("helm", "template", release, ROOT / "chart", "--kube-version=1.29.0", *options)
+    return objects_from(*chart_command(release, *options))
+
+
+def chart_command(release, *options):
+    return ["helm", "template", release, ROOT / "chart", "--kube-version=1.29.0", *options]
 
 
 def objects_from(*command):

@@ -16,7 +16,8 @@ SECTION = "Install with Helm"
 RECORDS = {"ads": 300, "feed": 500}
 
 
-def run_releases(sandbox, image):
+def prepare_trial(sandbox, image):
+    """Gives the values of the README's release the images, and a worker that counts records."""
     path = sandbox.manifests / "chart/examples/trial.yaml"
     values = yaml.safe_load(path.read_text())
     values |= {"image": image, "nodeSelector": one_node()}
@@ -26,6 +27,10 @@ def run_releases(sandbox, image):
         "count": 1,
     }
     path.write_text(yaml.safe_dump(values))
+
+
+def run_releases(sandbox, image):
+    prepare_trial(sandbox, image)
     install, serve, scale, uninstall = readme_blocks(SECTION)
 
     def follow(block, release):
@@ -35,7 +40,7 @@ def run_releases(sandbox, image):
     for release in RECORDS:
         log(f"installing the release {release}")
         follow(install, release)
-        add_records(sandbox, release)
+        add_records(sandbox, release, [0] * RECORDS[release])
     figures = {"two_installs_s": round(time.monotonic() - started)}
 
     # The upgrade that adds the model servers must keep this size, and the workers.
@@ -59,15 +64,15 @@ def run_releases(sandbox, image):
     changes = ("--reuse-values", "--set=server.memory=600Mi,workers.count=2")
     run("helm", "upgrade", "feed", sandbox.manifests / "chart", "--namespace", sandbox.namespace, *changes)
     sandbox.kubectl("rollout", "status", "statefulset/feed-ps")
-    add_records(sandbox, "feed")
+    add_records(sandbox, "feed", [0] * RECORDS["feed"])
     check_model_server(sandbox, "feed", 2 * RECORDS["feed"], [""])
     sandbox.expect_no_failed_hook()
     return figures
 
 
-def add_records(sandbox, release):
+def add_records(sandbox, release, keys):
     script = f"mkdir -p {counting.EVENTS} && cd {counting.EVENTS} && cat > .new && mv .new {time.time_ns()}.jsonl"
-    records = (json.dumps({"key": 0}) + "\n") * RECORDS[release]
+    records = "".join(json.dumps({"key": key}) + "\n" for key in keys)
     sandbox.kubectl("exec", "--stdin", f"{release}-psctl-0", "--", "sh", "-c", script, input=records)
 
 

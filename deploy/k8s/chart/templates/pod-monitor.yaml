@@ -12,8 +12,8 @@ spec:
     matchExpressions:
       - key: app.kubernetes.io/component
         operator: In
-        values: [coordinator, parameter-server, model-server]
-  podTargetLabels: [app.kubernetes.io/instance, app.kubernetes.io/component]
+        values: [coordinator, parameter-server, model-server, model-group]
+  podTargetLabels: [app.kubernetes.io/instance, app.kubernetes.io/component, downpour/group]
   podMetricsEndpoints:
     - port: http
       interval: 15s

@@ -10,7 +10,10 @@ spec:
   podSelector:
     matchLabels:
       {{- include "downpour.selector" . | nindent 6 }}
-      app.kubernetes.io/component: model-server
+    matchExpressions:
+      - key: app.kubernetes.io/component
+        operator: In
+        values: [model-server, model-group]
   policyTypes: [Ingress]
   ingress:
     - from:
