@@ -3,9 +3,10 @@
 
     python large.py DIR build     trains 6 large and 20 small tables, and exports them (1 GB)
     python large.py DIR serve     serves that export with memory for all, a quarter and a tenth
+    python large.py DIR group     serves it from a bucket with six servers, in a tenth each
 
-Run it with the Python that has Downpour. `serve` needs `build` first, and an idle machine. DIR must
-be on a disk. Pass further options to the server in DOWNPOUR_* variables.
+Run it with the Python that has Downpour. The others need `build` first, and an idle machine. DIR
+must be on a disk. Pass further options to the server in DOWNPOUR_* variables.
 
 A memory limit is a cgroup, so it counts the page cache too. The script makes it below its own
 cgroup (version 1), or below `--cgroup` (either version), and removes it afterward.
@@ -17,13 +18,18 @@ import http.client
 import json
 import os
 import re
+import socket
+import statistics
 import sys
+import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import common
 import numpy as np
+from bucket import Bucket
 
 LARGE = 6
 SMALL = 20
@@ -31,6 +37,9 @@ DIM = 32
 COLUMNS = [f"c{number + 1}" for number in range(LARGE + SMALL)]
 #: What a server may use besides its share of the rows.
 PROCESS_BYTES = 64 << 20
+GROUP_SERVERS = 6
+#: The seconds that a distant bucket takes for each request.
+BUCKET_LATENCY = 0.03
 
 
 def report(**figures):
@@ -66,8 +75,7 @@ def memory_limit(size, parent=None):
     if parent is None:
         own = re.search(r"^\d+:memory:(.*)", Path("/proc/self/cgroup").read_text(), re.M)
         parent = f"/sys/fs/cgroup/memory{own[1]}" if own else sys.exit("pass --cgroup")
-    group = Path(parent, f"large-{os.getpid()}")
-    group.mkdir()
+    group = Path(tempfile.mkdtemp(prefix="large-", dir=parent))
     try:
         name = "memory.max" if (group / "memory.max").exists() else "memory.limit_in_bytes"
         (group / name).write_text(str(int(size)))
@@ -221,11 +229,187 @@ def serve(args):
         )
 
 
+class BucketServer(contextlib.ExitStack):
+    """A model server that has its own view of DIR as a bucket, and its own temporary directory."""
+
+    def __init__(self, args, port, *flags, memory=None, latency=0.0, program=None):
+        super().__init__()
+        self.port = port
+        self.bucket = self.enter_context(Bucket(args.dir, latency))
+        self.callback(self.bucket.shutdown)
+        self.scratch = self.enter_context(tempfile.TemporaryDirectory(dir=args.dir))
+        enter = self.enter_context(memory_limit(memory, args.cgroup))
+        program = program or common.PROGRAMS / "downpour-serve"
+        command = [program, f"--listen=127.0.0.1:{port}", f"--threads={args.threads}", *flags]
+        environment = os.environ | {"TMPDIR": self.scratch}
+        self.started = time.monotonic()
+        self.process = self.enter_context(
+            common.started(*command, env=environment, preexec_fn=lambda: enter(os.getpid()))
+        )
+
+    def connect(self):
+        return contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port))
+
+    def wait_for(self, path):
+        """Returns the seconds from the server's start until `path` has the status 200."""
+
+        def answers():
+            if self.process.poll() is not None:
+                sys.exit(f"the model server exited with status {self.process.returncode}")
+            with contextlib.suppress(OSError), self.connect() as connection:
+                connection.request("GET", path)
+                return connection.getresponse().status == 200
+            return False
+
+        common.wait_until(answers, "the model server")
+        return time.monotonic() - self.started
+
+    def downloaded_bytes(self):
+        return sum(self.bucket.sent)
+
+    def stored_bytes(self):
+        """Adds the files in the temporary directory, and the deleted ones that are still mapped."""
+        size = directory_bytes(Path(self.scratch))
+        for line in Path(f"/proc/{self.process.pid}/maps").read_text().splitlines():
+            if self.scratch in line and line.endswith("(deleted)"):
+                start, end = line.split()[0].split("-")
+                size += int(end, 16) - int(start, 16)
+        return size
+
+    def scores(self, ids):
+        inputs = [
+            {"name": name, "datatype": "INT64", "shape": [len(data)], "data": data}
+            for name, data in zip(COLUMNS, ids.tolist(), strict=True)
+        ]
+        body = json.dumps({"inputs": inputs}).encode()
+        response = common.fetch(self.port, "/v2/models/large/infer", body)
+        return np.float32(response["outputs"][0]["data"]).tobytes()
+
+
+def directory_bytes(directory):
+    return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
+
+
+def free_ports(count):
+    with contextlib.ExitStack() as stack:
+        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
+        return [stack.enter_context(listener).getsockname()[1] for listener in listeners]
+
+
+def cpu_per_request(args, servers):
+    """Returns the servers' CPU seconds per request of 100 rows, with six requests in flight."""
+
+    def client(number, end):
+        random = np.random.default_rng()
+        answered = 0
+        with servers[number % len(servers)].connect() as connection:
+            while time.monotonic() < end:
+                ids = [zipf(random, args.ids, (LARGE, 100)), zipf(random, 1000, (SMALL, 100))]
+                status, _ = infer(connection, np.concatenate(ids))
+                if status not in (200, 429):
+                    sys.exit(f"a request has failed with status {status}")
+                answered += status == 200
+        return answered
+
+    def run(seconds):
+        ends = [time.monotonic() + seconds] * GROUP_SERVERS
+        with ThreadPoolExecutor(GROUP_SERVERS) as pool:
+            return sum(pool.map(client, range(GROUP_SERVERS), ends))
+
+    def cpu_seconds():
+        return sum(common.process_cpu_ns(server.process.pid) for server in servers) / 1e9
+
+    # Fill the caches.
+    run(3 * args.seconds)
+    before = cpu_seconds()
+    answered = run(args.seconds)
+    return (cpu_seconds() - before) / answered
+
+
+def measure_group(args, size, memory):
+    """Compares six servers with one that has the export in memory, with and without a limit."""
+    random = np.random.default_rng(0)
+    # A tenth of the keys are unseen.
+    highs = np.array([args.ids] * LARGE + [1000] * SMALL)[:, None] * 11 // 10
+    requests = random.integers(0, highs, (20, len(COLUMNS), 100))
+    with BucketServer(args, *free_ports(1), "--model", args.dir / "export") as single:
+        single.wait_for("/v2/models/large")
+        expected = [single.scores(ids) for ids in requests]
+        single_cpu = cpu_per_request(args, [single])
+    for limit in (memory, None):
+        ports = free_ports(GROUP_SERVERS)
+        with contextlib.ExitStack() as stack:
+            servers = []
+            for member, port in enumerate(ports):
+                flags = ["--model=s3://bucket/export", *member_flags(ports, member)]
+                servers.append(stack.enter_context(BucketServer(args, port, *flags, memory=limit)))
+            for server in servers:
+                server.wait_for("/v2/models/large")
+            scores = [[server.scores(ids) for ids in requests] for server in servers]
+            if scores != [expected] * GROUP_SERVERS:
+                sys.exit("the scores of the group differ from those of one server")
+            cpu = cpu_per_request(args, servers)
+            report(
+                case="group",
+                memory_mb=limit and limit / 1e6,
+                stored=[round(server.stored_bytes() / size, 3) for server in servers],
+                downloaded=[round(server.downloaded_bytes() / size, 3) for server in servers],
+                equal_scores=GROUP_SERVERS * requests[:, 0].size,
+                cpu_ms=1000 * cpu,
+                one_server_cpu_ms=1000 * single_cpu,
+                cpu_ratio=cpu / single_cpu,
+            )
+
+
+def member_flags(ports, member):
+    return ["--peers", ",".join(f"127.0.0.1:{port}" for port in ports), f"--member={member}"]
+
+
+def measure_start(args, memory):
+    """Starts one server of a group alone, and one server for everything, from a distant bucket."""
+
+    def start(*flags, **options):
+        with BucketServer(args, ports[2], *flags, latency=BUCKET_LATENCY, **options) as server:
+            return server.wait_for("/v2/health/ready"), server.downloaded_bytes()
+
+    ports = free_ports(GROUP_SERVERS)
+    # Both ends of this server's slices are inside a part, so it downloads the most.
+    member = member_flags(ports, 2)
+    export = "--model=s3://bucket/export"
+    member_seconds = []
+    whole_seconds = []
+    for _ in range(3):
+        member_seconds.append(start(export, *member, memory=memory)[0])
+        whole_seconds.append(start(export, program=args.baseline)[0])
+    report(
+        case="start",
+        member_s=statistics.median(member_seconds),
+        whole_s=statistics.median(whole_seconds),
+        ratio=statistics.median(member_seconds) / statistics.median(whole_seconds),
+    )
+    checkpoints = ["--follow=s3://bucket/checkpoints", "--job=large"]
+    member_s, member_bytes = start(*checkpoints, *member)
+    whole_s, whole_bytes = start(*checkpoints, program=args.baseline)
+    report(
+        case="start without an export",
+        member_s=member_s,
+        whole_s=whole_s,
+        downloaded=member_bytes / whole_bytes,
+    )
+
+
+def group(args):
+    size = directory_bytes(args.dir / "export")
+    memory = PROCESS_BYTES + size / 10
+    measure_group(args, size, memory)
+    measure_start(args, memory)
+
+
 def main():
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
     parser.add_argument("dir", type=Path)
-    parser.add_argument("case", choices=["build", "serve"])
+    parser.add_argument("case", choices=["build", "serve", "group"])
     parser.add_argument(
         "--shares",
         type=float,
@@ -237,11 +421,15 @@ def main():
     parser.add_argument("--threads", type=int, default=1, help="of the model server")
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--cgroup", help="a cgroup in which this user may make others")
+    parser.add_argument(
+        "--baseline",
+        help="the downpour-serve whose start `group` compares with (default: this one)",
+    )
     args = parser.parse_args()
     args.dir = args.dir.resolve()
     os.environ.pop("DOWNPOUR_COORDINATORS", None)
     os.environ["OMP_NUM_THREADS"] = "1"
-    {"build": build, "serve": serve}[args.case](args)
+    {"build": build, "serve": serve, "group": group}[args.case](args)
 
 
 if __name__ == "__main__":

@@ -207,8 +207,10 @@ class Cluster(ExitStack):
 class Follower(Process):
     """A model server that follows the job in a location."""
 
-    def __init__(self, directory: Path, location: Any, *more: str, poll_ms: int = 100) -> None:
-        self.address = new_address()
+    def __init__(
+        self, directory: Path, location: Any, *more: str, poll_ms: int = 100, address: str = ""
+    ) -> None:
+        self.address = address or new_address()
         self.location = location
         self.scratch = directory / "scratch"
         flags = [f"--follow={location}", f"--job={JOB}", f"--scratch-dir={self.scratch}"]

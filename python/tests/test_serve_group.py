@@ -1,20 +1,26 @@
 """Tests a group of model servers with a real job. crates/serve/src/group has the unit tests."""
 
 import json
+import os
 import signal
 import socket
 import ssl
 import subprocess
 import threading
+import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import numpy as np
+import pyarrow as pa
 import pytest
-from clusters import run_psctl
+from clusters import new_address, run_psctl
 from support import loss_of, psctl, write_parquet
 from test_serve import SCHEMA, Model, certificate, eventually, infer, serve
 
@@ -73,6 +79,42 @@ class Trainer:
         return listed[-1]["checkpoint"]
 
 
+class Proxy(ExitStack):
+    """Forwards connections to `target`. While `is_open` is clear, it lets no byte through."""
+
+    def __init__(self, target: str, is_open: threading.Event) -> None:
+        super().__init__()
+        self.target = target
+        self.is_open = is_open
+        self.listener = self.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
+        self.callback(self.listener.shutdown, socket.SHUT_RDWR)
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                client, _ = self.listener.accept()
+                threading.Thread(target=self.connect, args=(client,), daemon=True).start()
+
+    def connect(self, client: socket.socket) -> None:
+        host, port = self.target.split(":")
+        with client, suppress(OSError), socket.create_connection((host, int(port))) as server:
+            responses = threading.Thread(target=self.forward, args=(server, client), daemon=True)
+            responses.start()
+            self.forward(client, server)
+            responses.join()
+
+    def forward(self, source: socket.socket, sink: socket.socket) -> None:
+        with suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(1 << 16):
+                self.is_open.wait()
+                sink.sendall(data)
+        with suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)
+
+
 class Group:
     """The processes of a group, none of which is started yet."""
 
@@ -86,6 +128,8 @@ class Group:
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.tls: ssl.SSLContext | None = None
         self.headers: dict[str, str] = {}
+        #: The address at which one server reaches another, where it is not the usual one.
+        self.detours: dict[tuple[int, int], str] = {}
 
     def __enter__(self) -> "Group":
         return self
@@ -99,10 +143,13 @@ class Group:
         return self.directory / f"server-{member}.log"
 
     def start(self, member: int, *flags: object, peers: int = SERVERS) -> None:
+        addresses = [
+            self.detours.get((member, peer), self.addresses[peer]) for peer in range(peers)
+        ]
         command = [
             "downpour-serve",
             f"--listen={self.addresses[member]}",
-            f"--peers={','.join(self.addresses[:peers])}",
+            f"--peers={','.join(addresses)}",
             f"--member={member}",
             "--name=ctr",
             "--threads=1",
@@ -111,6 +158,22 @@ class Group:
         ]
         with self.log(member).open("a") as log:
             self.processes[member] = subprocess.Popen(command, stderr=log)
+
+    @contextmanager
+    def cable(self, member: int) -> Iterator[threading.Event]:
+        """Yields an event that cuts a server off from its peers while it is clear.
+
+        Call it before the servers start.
+        """
+        is_open = threading.Event()
+        is_open.set()
+        with ExitStack() as stack:
+            stack.callback(is_open.set)
+            for peer in set(range(SERVERS)) - {member}:
+                for caller, callee in ((member, peer), (peer, member)):
+                    proxy = stack.enter_context(Proxy(self.addresses[callee], is_open))
+                    self.detours[caller, callee] = proxy.address
+            yield is_open
 
     def stop(self, member: int, number: signal.Signals) -> int:
         process = self.processes.pop(member)
@@ -164,6 +227,79 @@ class Group:
         finally:
             done.set()
             thread.join()
+
+
+class Clients:
+    """Sends requests to all servers of a group, and knows which of them may fail."""
+
+    def __init__(self, group: Group) -> None:
+        self.group = group
+        #: How often each pair of a version and its scores was the answer.
+        self.answers: Counter[tuple[str, tuple[float, ...]]] = Counter()
+        self.failures: list[tuple[int, str, str]] = []
+        #: The version of each server's last successful answer.
+        self.versions = [""] * SERVERS
+        #: The number of starts and ends of each server's faults. It is odd during one.
+        self.changes = [0] * SERVERS
+        self.lock = threading.Lock()
+
+    def send(self, member: int) -> None:
+        before = self.changes[member]
+        version, scores = self.group.infer(member)
+        if isinstance(scores, list):
+            with self.lock:
+                self.answers[version, tuple(scores)] += 1
+            self.versions[member] = version
+        elif before % 2 == 0 and before == self.changes[member]:
+            self.failures.append((member, version, scores))
+        else:
+            time.sleep(0.02)
+
+    @contextmanager
+    def excusing(self, *members: int) -> Iterator[None]:
+        for member in members:
+            self.changes[member] += 1
+        yield
+        for member in members:
+            self.changes[member] += 1
+        assert self.failures == []
+
+    def see_new_versions(self, count: int, without: int | None = None) -> None:
+        """Waits until the servers have moved beyond the newest version, `count` times."""
+        members = set(range(SERVERS)) - {without}
+        for _ in range(count):
+            newest = max(self.versions)
+            eventually(lambda old=newest: all(self.versions[member] > old for member in members))
+        assert self.failures == []
+
+
+@contextmanager
+def repeating(*actions: Callable[[], object]) -> Iterator[None]:
+    """Repeats each action on its own thread, and raises their errors at the end."""
+    done = threading.Event()
+
+    def repeat(action: Callable[[], object]) -> None:
+        while not done.is_set():
+            action()
+
+    with ThreadPoolExecutor(len(actions)) as pool:
+        futures = [pool.submit(repeat, action) for action in actions]
+        try:
+            yield
+        finally:
+            done.set()
+            for future in futures:
+                future.result()
+
+
+def archive(location: Path, copy: Path) -> None:
+    """Links the new files of a location into a copy from which retention deletes nothing."""
+    for directory, _, names in os.walk(location):
+        target = copy / Path(directory).relative_to(location)
+        target.mkdir(exist_ok=True)
+        for name in set(names) - {"deleted"}:
+            with suppress(FileExistsError, FileNotFoundError):
+                os.link(Path(directory, name), target / name)
 
 
 def scores_of_one_server(export: Path, directory: Path) -> tuple[str, list[float]]:
@@ -269,6 +405,115 @@ def test_group_follows_a_job_through_faults(trainer: Trainer, tmp_path: Path) ->
             advance(range(SERVERS), "--incremental")
         answers += [group.infer(member) for member in range(SERVERS)]
     assert [answer for answer in answers if answer[1] != expected.get(answer[0])] == []
+
+
+def test_group_refuses_to_follow_without_rare_rows(trainer: Trainer, tmp_path: Path) -> None:
+    location = trainer.export.with_name("checkpoints")
+    export = tmp_path / "frequent"
+    run_psctl("export", "group", "--from", location, "--to", export, "--min-count=2")
+    with Group(tmp_path, "--model", export, "--follow", location) as group:
+        group.start(0)
+        assert group.processes[0].wait(60) != 0
+        assert "export it without --min-count" in group.log(0).read_text()
+        group.start(0, "--model", export)
+        eventually(lambda: group.is_ready(0))
+
+
+def disturb(group: Group, clients: Clients, cable: threading.Event, location: Path) -> None:
+    """Causes one fault at a time. Each outlasts the time for which servers keep a version."""
+
+    def restart(member: int) -> None:
+        group.start(member)
+        eventually(lambda: group.is_ready(member))
+
+    with clients.excusing(1):
+        group.stop(1, signal.SIGKILL)
+        clients.see_new_versions(4, without=1)
+        restart(1)
+    with clients.excusing(2):
+        group.processes[2].send_signal(signal.SIGSTOP)
+        try:
+            clients.see_new_versions(4, without=2)
+        finally:
+            group.processes[2].send_signal(signal.SIGCONT)
+        clients.see_new_versions(1)
+    with clients.excusing(3):
+        cable.clear()
+        clients.see_new_versions(7, without=3)
+        assert group.infer(3)[0] == "503"
+        cable.set()
+        clients.see_new_versions(1)
+    for member in range(SERVERS):
+        with clients.excusing(member):
+            assert group.stop(member, signal.SIGTERM) == 0
+            restart(member)
+    clients.see_new_versions(2)
+
+    for _ in range(2):
+        oldest = min(clients.versions)
+        run_psctl("model", "pin", location, "load", "--checkpoint", oldest)
+        group.wait_for(oldest)
+        run_psctl("model", "rollback", location, "load")
+        eventually(lambda new=oldest: max(clients.versions) < new)
+        with clients.excusing(0):
+            group.stop(0, signal.SIGKILL)
+            restart(0)
+        run_psctl("model", "promote", location, "load")
+        clients.see_new_versions(3)
+
+    with clients.excusing(*range(SERVERS)):
+        for member in (1, 2):
+            group.stop(member, signal.SIGKILL)
+        end = time.monotonic() + 7
+        while time.monotonic() < end:
+            assert [group.infer(member)[0] for member in (0, 3)] == ["503"] * 2
+        for member in (1, 2):
+            restart(member)
+        clients.see_new_versions(1)
+    clients.see_new_versions(1)
+
+
+@pytest.mark.full
+def test_no_fault_of_one_server_fails_the_others(tmp_path: Path) -> None:
+    """The job saves every 2 s, and its retention deletes the versions soon after."""
+    location = tmp_path / "checkpoints"
+    copy = tmp_path / "archive"
+    options = {"shards": 7, "checkpoints": location, "checkpoint_every": "2s"}
+    with downpour.connect() as own, own.job("load", **options) as job:
+        trainer = Trainer(own, job, tmp_path)
+        group = Group(tmp_path, "--model", trainer.export, "--follow", location)
+        # The many connections of the clients could take the port of a server that is down.
+        group.addresses = [new_address() for _ in range(SERVERS)]
+        clients = Clients(group)
+        senders = [partial(clients.send, member) for member in range(SERVERS)]
+
+        def train() -> None:
+            trainer.epoch()
+            archive(location, copy)
+            time.sleep(0.2)
+
+        with group, group.cable(3) as cable, repeating(train):
+            for member in range(SERVERS):
+                group.start(member)
+            eventually(
+                lambda: all(group.infer(own)[0] not in ("0", "503") for own in range(SERVERS))
+            )
+            with repeating(*senders):
+                clients.see_new_versions(2)
+                disturb(group, clients, cable, location)
+        archive(location, copy)
+    assert clients.failures == []
+
+    rows = pa.table(ROWS)
+    for version, scores in clients.answers:
+        export = tmp_path / version
+        assert not export.exists(), f"version {version} has given two answers"
+        flags = [f"--from={copy}", f"--checkpoint={version}", "--rows=int8"]
+        run_psctl("export", "load", *flags, "--to", export)
+        expected = downpour.load(export).predict(rows)[0].to_numpy()
+        assert np.array_equal(np.float32(scores), expected), version
+    assert len({scores for _, scores in clients.answers}) > 20
+    print(f"{clients.answers.total()} answers of {len(clients.answers)} versions")
 
 
 @pytest.mark.full

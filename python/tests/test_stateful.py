@@ -748,6 +748,31 @@ class Lifecycle(RuleBasedStateMachine):
         shutil.rmtree(path)
 
 
+class LifecycleWithGroup(Lifecycle):
+    """Also follows the job with two servers that hold half of the rows each."""
+
+    def __init__(self):
+        super().__init__()
+        self.members = []
+        addresses = [clusters.new_address() for _ in range(2)]
+        for member, address in enumerate(addresses):
+            directory = self.root / f"member-{member}"
+            directory.mkdir()
+            flags = [f"--peers={','.join(addresses)}", f"--member={member}", "--copies=1"]
+            self.members.append(Follower(directory, self.own, *flags, address=address))
+            self.stack.callback(self.members[-1].kill)
+
+    @rule(member=st.integers(0, 1))
+    def kill_member(self, member):
+        self.members[member].kill()
+        self.members[member].start()
+
+    def check_follower(self):
+        super().check_follower()
+        expected = self.served["own"].scores()
+        wait_until(lambda: all(member.counts() == expected for member in self.members))
+
+
 def items(job):
     keys, rows = job.table("t.item_set.counts").to_numpy()
     return keys.repeat(rows[:, 1].astype(int)).tolist()
@@ -786,11 +811,11 @@ def _convert_each_network_once(monkeypatch):
     monkeypatch.setattr(_graph, "build", build_once)
 
 
-def run(**options):
+def run(machine=Lifecycle, **options):
     # Shrinking would start hundreds of clusters, and a failure prints its actions anyway.
     common = {"phases": [Phase.generate], "deadline": None, "database": None}
     common |= {"suppress_health_check": list(HealthCheck), "report_multiple_bugs": False}
-    run_state_machine_as_test(Lifecycle, settings=settings(**common, **options))
+    run_state_machine_as_test(machine, settings=settings(**common, **options))
 
 
 def test_short_sequences_keep_the_model():
@@ -814,4 +839,4 @@ def test_evaluations_beside_training_keep_the_model():
 @pytest.mark.timeout(0)
 def test_long_sequences_keep_the_model():
     sequences = int(os.environ.get("STATEFUL_SEQUENCES", 20))
-    run(max_examples=sequences, stateful_step_count=20, derandomize=False)
+    run(LifecycleWithGroup, max_examples=sequences, stateful_step_count=20, derandomize=False)
