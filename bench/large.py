@@ -373,7 +373,6 @@ def measure_start(args, memory):
             return server.wait_for("/v2/health/ready"), server.downloaded_bytes()
 
     ports = free_ports(GROUP_SERVERS)
-    # Both ends of this server's slices are inside a part, so it downloads the most.
     member = member_flags(ports, 2)
     export = "--model=s3://bucket/export"
     member_seconds = []
@@ -389,7 +388,8 @@ def measure_start(args, memory):
     )
     checkpoints = ["--follow=s3://bucket/checkpoints", "--job=large"]
     member_s, member_bytes = start(*checkpoints, *member)
-    whole_s, whole_bytes = start(*checkpoints, program=args.baseline)
+    # Another version may be unable to read these checkpoints.
+    whole_s, whole_bytes = start(*checkpoints)
     report(
         case="start without an export",
         member_s=member_s,

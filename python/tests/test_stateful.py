@@ -836,6 +836,11 @@ def test_evaluations_beside_training_keep_the_model():
 
 
 @pytest.mark.full
+def test_short_sequences_keep_the_model_of_a_group():
+    run(LifecycleWithGroup, max_examples=2, stateful_step_count=6, derandomize=True)
+
+
+@pytest.mark.full
 @pytest.mark.timeout(0)
 def test_long_sequences_keep_the_model():
     sequences = int(os.environ.get("STATEFUL_SEQUENCES", 20))

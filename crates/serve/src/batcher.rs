@@ -220,7 +220,8 @@ impl Scorer {
                 Err(error)
                     if jobs.len() == 1 || error.status == StatusCode::SERVICE_UNAVAILABLE =>
                 {
-                    if error.status.is_server_error() {
+                    // The loss of a peer is logged once, and not for each request that it fails.
+                    if error.status == StatusCode::INTERNAL_SERVER_ERROR {
                         error!(error = error.message, "cannot score a request");
                     }
                     for job in jobs {
