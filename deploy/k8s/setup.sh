@@ -6,7 +6,7 @@ usage() {
 Usage: deploy/k8s/setup.sh OVERLAY-DIRECTORY [--renew]
        deploy/k8s/setup.sh --release NAME --namespace NAMESPACE --image IMAGE [--renew]
 
-Creates what outlives a Downpour cluster: one TLS Secret for each role, and the token of the model
+Creates what outlives a Downpour cluster: one TLS Secret for each role, and the tokens of the model
 servers. For an overlay, it also creates the namespace and the volume claims in
 OVERLAY-DIRECTORY/setup. For a Helm release, the namespace must exist. It is safe to run again.
 
@@ -59,12 +59,16 @@ elif [[ $overlay || ! $release || ! $namespace || ! $image ]]; then
     refuse "pass either an overlay, or all of --release, --namespace and --image"
 fi
 
-# --renew keeps the token, because clients hold copies of it.
-token=$(k get secret "$release-serve-token" --ignore-not-found --output name)
-if [ -z "$token" ]; then
-    od -An -N32 -tx1 /dev/urandom | tr -d ' \n' |
-        k create secret generic "$release-serve-token" --from-file=token=/dev/stdin
-fi
+# create_token SECRET [PREFIX]. --renew keeps the tokens, because clients hold copies of theirs.
+create_token() {
+    token=$(k get secret "$1" --ignore-not-found --output name)
+    if [ -z "$token" ]; then
+        { printf %s "${2:-}"; od -An -N32 -tx1 /dev/urandom | tr -d ' \n'; } |
+            k create secret generic "$1" --from-file=token=/dev/stdin
+    fi
+}
+create_token "$release-serve-token"
+create_token "$release-serve-peer-token" "peer "
 
 if grep -q '^kind: Certificate$' <<< "$setup"; then
     k wait --for=condition=Ready --timeout=2m certificates.cert-manager.io --all

@@ -143,9 +143,11 @@ pub(crate) struct Config {
     pub(crate) tls_peer_ca: Option<PathBuf>,
 
     /// File with one bearer token per line. Requests other than health checks must have one. The
-    /// servers of a group call each other with that of a line `peer TOKEN`
+    /// servers of a group call each other with that of a line `peer TOKEN`. Repeat it for several
+    /// files
     #[arg(long, value_name = "FILE")]
-    pub(crate) token_file: Option<PathBuf>,
+    #[serde(deserialize_with = "one_or_many")]
+    pub(crate) token_file: Vec<String>,
     #[command(flatten)]
     #[serde(flatten)]
     pub(crate) common: Common,
@@ -198,7 +200,7 @@ impl Default for Config {
             tls_key: None,
             tls_client_ca: None,
             tls_peer_ca: None,
-            token_file: None,
+            token_file: Vec::new(),
             common: Common { listen: "127.0.0.1:8080".into(), ..Common::default() },
         }
     }
@@ -234,7 +236,7 @@ impl Config {
                 (cert && !peer_ca, "tls_peer_ca", "is required with --peers and --tls-cert"),
                 (peer_ca && !cert, "tls_peer_ca", "needs --tls-cert"),
                 (
-                    self.tls_client_ca.is_some() && self.token_file.is_none(),
+                    self.tls_client_ca.is_some() && self.token_file.is_empty(),
                     "token_file",
                     "is required with --peers and --tls-client-ca, so that clients cannot read \
                      rows; put a line `peer TOKEN` in it",

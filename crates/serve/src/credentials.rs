@@ -1,6 +1,6 @@
 //! The server's certificate, and what it accepts from clients. All files may change while it runs.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use http::{HeaderMap, StatusCode, header};
@@ -34,7 +34,7 @@ impl Credentials {
         let files = config.tls_cert.as_ref().zip(config.tls_key.as_ref());
         let tls =
             files.map(|(cert, key)| tls::acceptor(cert, key, config.tls_client_ca.as_deref()));
-        let tokens = config.token_file.as_deref().map(|path| read_tokens(path, config));
+        let tokens = (!config.token_file.is_empty()).then(|| read_tokens(config));
         let peer_files = files.zip(config.tls_peer_ca.as_ref());
         let peer_tls = peer_files.map(|((cert, key), peer_ca)| tls::connector(cert, key, peer_ca));
         Ok(Self {
@@ -51,14 +51,10 @@ impl Credentials {
 
     /// Reads the files, to notice a change. Kubernetes swaps links, so their times do not tell.
     pub(crate) fn contents(config: &Config) -> Contents {
-        let paths = [
-            &config.tls_cert,
-            &config.tls_key,
-            &config.tls_client_ca,
-            &config.tls_peer_ca,
-            &config.token_file,
-        ];
-        paths.into_iter().flatten().map(|path| std::fs::read(path).ok()).collect()
+        let tls = [&config.tls_cert, &config.tls_key, &config.tls_client_ca, &config.tls_peer_ca];
+        let tls = tls.into_iter().flatten().map(PathBuf::as_path);
+        let paths = tls.chain(config.token_file.iter().map(Path::new));
+        paths.map(|path| std::fs::read(path).ok()).collect()
     }
 
     pub(crate) fn check_token(&self, headers: &HeaderMap) -> Result<()> {
@@ -89,10 +85,14 @@ fn has_token(headers: &HeaderMap, tokens: &[String]) -> bool {
     given().is_some_and(|given| tokens.iter().any(|token| token.as_bytes().ct_eq(given).into()))
 }
 
-fn read_tokens(path: &Path, config: &Config) -> anyhow::Result<Tokens> {
-    let file = format!("{} (--token-file)", path.display());
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {file}"))?;
-    parse_tokens(&text, &file, config)
+fn read_tokens(config: &Config) -> anyhow::Result<Tokens> {
+    let mut texts = Vec::new();
+    for path in &config.token_file {
+        let text = std::fs::read_to_string(path);
+        texts.push(text.with_context(|| format!("cannot read {path} (--token-file)"))?);
+    }
+    let file = format!("{} (--token-file)", config.token_file.join(" with "));
+    parse_tokens(&texts.join("\n"), &file, config)
 }
 
 fn parse_tokens(text: &str, file: &str, config: &Config) -> anyhow::Result<Tokens> {

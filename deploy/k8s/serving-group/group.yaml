@@ -140,6 +140,7 @@ spec:
           args:
             - --config=/etc/downpour/serve.toml
             - --token-file=/etc/downpour-token/token
+            - --token-file=/etc/downpour-peer-token/token
             - --peers=downpour-serve-a-0.downpour-serve-peers.$(POD_NAMESPACE).svc:8080,downpour-serve-a-1.downpour-serve-peers.$(POD_NAMESPACE).svc:8080,downpour-serve-a-2.downpour-serve-peers.$(POD_NAMESPACE).svc:8080,downpour-serve-a-3.downpour-serve-peers.$(POD_NAMESPACE).svc:8080
             - --member=$(POD_INDEX)
             - --copies=2
@@ -199,6 +200,9 @@ spec:
             - name: token
               mountPath: /etc/downpour-token
               readOnly: true
+            - name: peer-token
+              mountPath: /etc/downpour-peer-token
+              readOnly: true
             - name: checkpoints
               mountPath: /checkpoints
               readOnly: true
@@ -211,6 +215,11 @@ spec:
         - name: token
           secret:
             secretName: downpour-serve-token
+            defaultMode: 0440
+        # This token reads raw rows, so it is not in the Secret that clients get.
+        - name: peer-token
+          secret:
+            secretName: downpour-serve-peer-token
             defaultMode: 0440
         - name: checkpoints
           persistentVolumeClaim:

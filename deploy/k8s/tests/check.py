@@ -377,6 +377,8 @@ def check_tls(pod, objects):
         expected = {environment(container, objects).get("DOWNPOUR_TLS_DIR"): f"{pod.release}-tls-{role}"}
     else:
         expected = {"/etc/downpour-token": f"{pod.release}-serve-token"}
+        if pod.component == "model-group":
+            expected["/etc/downpour-peer-token"] = f"{pod.release}-serve-peer-token"
         for name, path in options_of(container).items():
             if name.startswith("--tls-"):
                 expected[str(Path(path).parent)] = f"{pod.release}-serve-tls"
@@ -447,6 +449,8 @@ def check_group(pod, budget, objects):
         yield "the selector must have the numbers of servers and copies, so that they cannot change"
     if not any(allows(policy, pod, pod) for policy in objects.of("NetworkPolicy")):
         yield "no policy lets its pods reach each other"
+    if "--token-file=/etc/downpour-peer-token/token" not in container["args"]:
+        yield "a second --token-file must name the mounted token of the peers"
     if ("--tls-cert" in options) != ("--tls-peer-ca" in options):
         yield "--tls-cert and --tls-peer-ca must be set together"
 

@@ -49,6 +49,7 @@ and the pods' own labels. The values of a group also have `peers`.
             {{- end }}
             {{- end }}
             {{- if $serving.peers }}
+            - --token-file=/etc/downpour-peer-token/token
             - --peers={{ join "," $serving.peers }}
             - --member=$(POD_INDEX)
             - --copies={{ $serving.copies }}
@@ -106,6 +107,11 @@ and the pods' own labels. The values of a group also have `peers`.
             - name: token
               mountPath: /etc/downpour-token
               readOnly: true
+            {{- if $serving.peers }}
+            - name: peer-token
+              mountPath: /etc/downpour-peer-token
+              readOnly: true
+            {{- end }}
             {{- if $serving.tlsSecret }}
             - name: tls
               mountPath: /etc/downpour-serve-tls
@@ -126,6 +132,13 @@ and the pods' own labels. The values of a group also have `peers`.
           secret:
             secretName: {{ .Release.Name }}-serve-token
             defaultMode: 0440
+        {{- if $serving.peers }}
+        # This token reads raw rows, so it is not in the Secret that clients get.
+        - name: peer-token
+          secret:
+            secretName: {{ .Release.Name }}-serve-peer-token
+            defaultMode: 0440
+        {{- end }}
         {{- with $serving.tlsSecret }}
         - name: tls
           secret:
