@@ -39,7 +39,7 @@ impl TiledSearch {
                 let batches = queries.chunks(BATCH_USERS).zip(best.chunks_mut(BATCH_USERS));
                 scope.spawn(move || {
                     batches.for_each(|(queries, best)| {
-                        search::improve(search::consecutive(blocks, start), queries, best)
+                        search::improve(search::consecutive(blocks, start), queries, best);
                     });
                 });
             }
