@@ -95,7 +95,8 @@ def folder(cluster: downpour.Cluster, tmp_path_factory: pytest.TempPathFactory) 
     folder = tmp_path_factory.mktemp("split")
     random = np.random.default_rng(0)
     items = random.integers(0, 4000, 3000)
-    seen = [[5, 7, 2100, 3300][: 1 + item % 4] + [(item + 1) % 4000] for item in items.tolist()]
+    common = [5, 7, 2100, 3300]
+    seen = [[*common[: 1 + item % 4], (item + 1) % 4000] for item in items.tolist()]
     orders = write_parquet(folder / "orders.parquet", item=items, seen=seen, click=items % 2)
     with cluster.job("split-ranker", shards=2, checkpoints=folder / "checkpoints") as job:
         job.fit(DeepFM(POOLED | {"label": [{"column": "click"}]}, hidden=[8]), orders)

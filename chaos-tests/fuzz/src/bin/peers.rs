@@ -9,12 +9,15 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::LazyLock;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use downpour_features::Salt;
 use downpour_fuzz::{mutate, write_seeds};
+use downpour_predict::recommend::{Catalog, Search, checksum};
 use downpour_predict::{Placement, Predictor, testing};
 use downpour_serve::peer_messages::{
-    Caller, Identity, Keys, ROWS_ROUTE, RowsRequest, STATUS_ROUTE, StatusRequest,
+    Caller, Identity, Keys, ROWS_ROUTE, RowsRequest, SEARCH_ROUTE, STATUS_ROUTE, SearchRequest,
+    StatusRequest,
 };
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 use prost::Message as _;
@@ -31,67 +34,150 @@ const STATUS: u8 = 0;
 const ROWS: u8 = 1;
 /// A call for rows whose caller and version are replaced, so that it reaches the tables.
 const VALID_ROWS: u8 = 2;
+const SEARCH: u8 = 3;
+/// A search whose caller, version and catalog are replaced, so that it reaches the vectors.
+const VALID_SEARCH: u8 = 4;
+
+/// Three blocks, so that each slice has one.
+const ITEMS: usize = 2100;
 
 struct Target {
     address: SocketAddr,
     /// A call for some rows that the server holds.
-    request: RowsRequest,
+    rows: RowsRequest,
+    /// Some searches in the server's slices.
+    search: SearchRequest,
 }
 
 static TARGET: LazyLock<Target> = LazyLock::new(start);
 
-fn start() -> Target {
+fn listen() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
     let address = listener.local_addr().expect("the listener has an address");
-    drop(listener);
+    (listener, address)
+}
+
+fn start() -> Target {
+    let (mirror, mirror_address) = listen();
+    let address = listen().1;
     let export = std::env::temp_dir().join(format!("{}-peers", std::process::id()));
-    testing::write_export(&export);
+    testing::write_retriever(&export);
     let model = Predictor::load(&export.to_string_lossy()).expect("the export is valid");
+    // The server must know one of the items, so it holds the slice of "a".
+    let member = slice_of_item(&model, "a");
+    let placement = Placement::new(3, 2, member).expect("a valid placement");
+    let catalog_path = format!("{}-items.csv", export.display());
+    let catalog = write_catalog(&catalog_path, &model, placement);
+    let mut peers = [address.to_string(), mirror_address.to_string(), "127.0.0.1:1".into()];
+    peers.rotate_right(member as usize);
     let args = [
         "downpour-serve".to_owned(),
         format!("--model={}", export.display()),
+        format!("--catalog={catalog_path}"),
+        "--catalog-id=tags".to_owned(),
         format!("--listen={address}"),
-        format!("--peers={address},127.0.0.1:1,127.0.0.1:2"),
-        "--member=0".to_owned(),
+        format!("--peers={}", peers.join(",")),
+        format!("--member={member}"),
         "--threads=1".to_owned(),
         "--log-level=error".to_owned(),
     ];
     let server = thread::spawn(|| downpour_serve::cli::main(args.map(Into::into).into()));
-    let request = valid_request(&model);
-    let body = request.encode_to_vec();
-    let answer = loop {
-        assert!(!server.is_finished(), "the server has not started");
-        match post(address, ROWS_ROUTE, &body) {
-            Ok(answer) => break answer,
-            Err(_) => thread::sleep(Duration::from_millis(100)),
+    let rows = valid_rows(&model, placement);
+    let search = valid_search(&rows, &catalog, placement);
+    let poll = StatusRequest { caller: rows.caller.clone() }.encode_to_vec();
+    thread::spawn(move || reflect(&mirror, address, &poll));
+    let deadline = Instant::now() + Duration::from_secs(30);
+    let calls = [(ROWS_ROUTE, rows.encode_to_vec()), (SEARCH_ROUTE, search.encode_to_vec())];
+    for (route, body) in calls {
+        loop {
+            let answer = post(address, route, &body).unwrap_or_default();
+            if status(&answer) == 200 {
+                break;
+            }
+            assert!(!server.is_finished(), "the server has not started");
+            assert!(Instant::now() < deadline, "{}", String::from_utf8_lossy(&answer));
+            thread::sleep(Duration::from_millis(100));
         }
-    };
-    assert_eq!(status(&answer), 200, "{}", String::from_utf8_lossy(&answer));
-    Target { address, request }
+    }
+    Target { address, rows, search }
 }
 
-fn valid_request(model: &Predictor) -> RowsRequest {
+/// Answers the server's polls with its own status. It then serves its version, and computes its
+/// vectors.
+fn reflect(mirror: &TcpListener, server: SocketAddr, poll: &[u8]) {
+    for mut stream in mirror.incoming().flatten() {
+        if stream.read(&mut [0; 4096]).is_ok_and(|bytes| bytes > 0) {
+            _ = stream.write_all(&post(server, STATUS_ROUTE, poll).unwrap_or_default());
+        }
+    }
+}
+
+fn slice_of_item(model: &Predictor, item: &str) -> u32 {
+    let key = Salt::new("tags").key(item.as_bytes());
+    let placement = Placement::new(3, 2, 0).expect("a valid placement");
+    placement.slice_of(key, model.table_layouts()[0].salt)
+}
+
+/// Writes items whose rows the server holds, because it has no peer to ask for others.
+fn write_catalog(path: &str, model: &Predictor, placement: Placement) -> Catalog {
+    let names = (0..4 * ITEMS).map(|item| if item == 0 { "a".into() } else { item.to_string() });
+    let is_held =
+        |name: &String| placement.is_holder(placement.member(), slice_of_item(model, name));
+    let mut text = String::from("tags,size\n");
+    for (row, name) in names.filter(is_held).take(ITEMS).enumerate() {
+        text += &format!("{name},{}\n", row % 100);
+    }
+    std::fs::write(path, text).expect("the catalog is written");
+    Catalog::read(&[path.to_owned()], Some("tags")).expect("the catalog is valid")
+}
+
+fn valid_rows(model: &Predictor, placement: Placement) -> RowsRequest {
     let description = format!(
-        "model \"tiny\" (job \"tiny\", export {:016x} of {}, f32 rows, initial for unseen keys)",
+        "model \"tiny\" (job \"tiny\", export {:016x} of {}, f32 rows, initial for unseen keys, \
+         with a catalog)",
         model.export_checksum(),
         model.version()
     );
-    let placement = Placement::new(3, 2, 0).expect("a valid placement");
+    let member = placement.member();
     let mut tables = Vec::new();
     for (table, layout) in (0..).zip(model.table_layouts()) {
-        let is_held = |key: &u64| placement.is_holder(0, placement.slice_of(*key, layout.salt));
+        let is_held =
+            |key: &u64| placement.is_holder(member, placement.slice_of(*key, layout.salt));
         tables.push(Keys { table, keys: (0..8).filter(is_held).collect() });
     }
     let group = Identity { servers: 3, copies: 2, models: vec![description] };
-    let caller = Caller { group, from: 1, to: 0 };
+    let caller = Caller { group, from: (member + 1) % 3, to: member };
     RowsRequest { caller, model: 0, version: model.qualified_version(), tables }
 }
 
-fn seeds() -> [Vec<u8>; 3] {
-    let rows = TARGET.request.encode_to_vec();
-    let status = StatusRequest { caller: TARGET.request.caller.clone() }.encode_to_vec();
-    [(STATUS, &status), (ROWS, &rows), (VALID_ROWS, &rows)]
-        .map(|(kind, body)| [&[kind], body.as_slice()].concat())
+fn valid_search(rows: &RowsRequest, catalog: &Catalog, placement: Placement) -> SearchRequest {
+    let plain = Search { vector: vec![1.0, -0.5], k: 5, excluded: vec![3], ..Search::default() };
+    let searches = [
+        Search { filter: Some("size < 50".into()), ..plain.clone() },
+        Search { candidates: Some(vec![0, 1500, 2099]), normalizes: true, ..plain },
+    ];
+    SearchRequest {
+        caller: rows.caller.clone(),
+        model: 0,
+        version: rows.version.clone(),
+        catalog: format!("catalog {:016x} of {ITEMS} items", checksum(catalog)),
+        slices: placement.own_slices().collect(),
+        searches: searches.into_iter().map(Into::into).collect(),
+    }
+}
+
+fn seeds() -> [Vec<u8>; 5] {
+    let rows = TARGET.rows.encode_to_vec();
+    let search = TARGET.search.encode_to_vec();
+    let status = StatusRequest { caller: TARGET.rows.caller.clone() }.encode_to_vec();
+    [
+        (STATUS, &status),
+        (ROWS, &rows),
+        (VALID_ROWS, &rows),
+        (SEARCH, &search),
+        (VALID_SEARCH, &search),
+    ]
+    .map(|(kind, body)| [&[kind], body.as_slice()].concat())
 }
 
 fn post(address: SocketAddr, route: &str, body: &[u8]) -> std::io::Result<Vec<u8>> {
@@ -113,12 +199,20 @@ fn status(answer: &[u8]) -> u16 {
 
 fn run(data: &[u8]) {
     let Some((kind, body)) = data.split_first() else { return };
-    let answer = match kind % 3 {
+    let answer = match kind % 5 {
         STATUS => post(TARGET.address, STATUS_ROUTE, body),
         ROWS => post(TARGET.address, ROWS_ROUTE, body),
+        SEARCH => post(TARGET.address, SEARCH_ROUTE, body),
+        VALID_SEARCH => {
+            let Ok(SearchRequest { slices, searches, .. }) = SearchRequest::decode(body) else {
+                return;
+            };
+            let request = SearchRequest { slices, searches, ..TARGET.search.clone() };
+            post(TARGET.address, SEARCH_ROUTE, &request.encode_to_vec())
+        }
         _ => {
             let Ok(RowsRequest { tables, .. }) = RowsRequest::decode(body) else { return };
-            let request = RowsRequest { tables, ..TARGET.request.clone() };
+            let request = RowsRequest { tables, ..TARGET.rows.clone() };
             post(TARGET.address, ROWS_ROUTE, &request.encode_to_vec())
         }
     };
