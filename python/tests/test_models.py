@@ -104,11 +104,7 @@ def served(directory, name):
 
 @pytest.mark.parametrize("name", MODELS)
 def test_model_trains_resumes_exports_and_serves(cluster, job, data, tmp_path, name):
-    columns = ROWS | {"click": [0, 1] * 2, "stars": [1, 2] * 2}
-    if name in ("TwoTower", "SASRec"):
-        # The export of a retriever skips the unknown item of the last history.
-        columns["seen"] = [*ROWS["seen"][:3], []]
-    rows = write_parquet(tmp_path / "rows.parquet", **columns)
+    rows = write_parquet(tmp_path / "rows.parquet", **ROWS, click=[0, 1] * 2, stars=[1, 2] * 2)
     model, losses = fit(job, name, data, epochs=3)
     assert losses[3] < losses[1] - 0.2
     expected = predictions(model, rows)

@@ -52,10 +52,6 @@ def test_each_side_gives_the_vectors_of_recommend(export):
     pairs = CATALOG[:3].assign(seen=HISTORIES)
     together = model.predict(pairs, outputs=["score", "user", "item"])
     assert np.stack(together["user"]) == pytest.approx(users, abs=1e-5)
-    assert together["score"].tolist() == pytest.approx((users * items[:3]).sum(1), abs=1e-5)
-    ranked = downpour.Recommender(model, CATALOG, ranker=model).recommend({"seen": HISTORIES[1]})
-    expected = np.sort(items @ users[1])[::-1][:10]
-    assert [item["score"] for item in ranked["items"]] == pytest.approx(expected, abs=1e-5)
     assert together["score"].tolist() == model.predict(pairs)["score"].tolist()
     with pytest.raises(downpour.DataError, match=r"offer\.price"):
         model.predict(CATALOG[["item"]], outputs="item")
@@ -103,8 +99,6 @@ def test_the_server_needs_only_one_side(export, tmp_path):
         assert json.loads(call(addresses[-1], "/v2/models/vectors/drift"))["rows"] == 0
         one_user = {"seen": [HISTORIES[1]], "item": [1, 2], "offer.price": [0]}
         assert infer(["user", "score"], one_user) == pytest.approx(users[[1, 1]], abs=1e-5)
-        pairs = [{"seen": HISTORIES[1]} | offer for offer in offers]
-        assert predict("score", pairs).ravel() == pytest.approx(items @ users[1], abs=1e-5)
         with pytest.raises(urllib.error.HTTPError, match="400"):
             predict("score", rows)
 

@@ -1,5 +1,5 @@
-//! Computes a retrieval model's outputs as recommendations do: each vector from the columns of its
-//! own side, and all of them without the unknown items of a history.
+//! Computes a retrieval model's vectors as recommendations do: each from the columns of its own
+//! side, and the user's without the unknown items of a history.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use crate::{Column, Error, Report, Result, Tally};
 pub struct Selection {
     /// The side on which none of the outputs depends.
     left_out: Option<Side>,
-    /// Whether the outputs depend on a history whose unknown items are skipped.
-    skips_unknown: bool,
+    /// The index of the output `user`, if it is wanted.
+    user: Option<usize>,
 }
 
 impl Selection {
@@ -45,21 +45,22 @@ impl Selection {
 /// The runs for one [`Selection`].
 pub(super) struct Selected<'a> {
     all: Ready<'a>,
-    /// The rows without unknown items, if they had any.
-    known: Option<Ready<'a>>,
+    /// The index of the output `user`, and the rows without unknown items, if they had any.
+    user: Option<(usize, Ready<'a>)>,
     is_counted: bool,
 }
 
 impl Selected<'_> {
     pub(super) fn run(self, tally: Option<&mut Tally>) -> Result<Predictions> {
-        let Self { all, known, is_counted } = self;
-        let tally = tally.filter(|_| is_counted);
-        let Some(known) = known else { return all.run(tally) };
+        let Self { all, user, is_counted } = self;
         // This run comes first, because an error must leave the tally unchanged.
-        let predictions = known.run(None)?;
-        // The tally gets the rows as they came, so that it shows their unseen keys.
-        if tally.is_some() {
-            all.run(tally)?;
+        let vectors = match user {
+            Some((output, rows)) => Some((output, rows.run(None)?.values.swap_remove(output))),
+            None => None,
+        };
+        let mut predictions = all.run(tally.filter(|_| is_counted))?;
+        if let Some((output, vectors)) = vectors {
+            predictions.values[output] = vectors;
         }
         Ok(predictions)
     }
@@ -77,8 +78,7 @@ impl Predictor {
             (_, true) => Some(Side::User),
             _ => None,
         };
-        let skips_unknown = !has_only(item) && skippable_histories(self).is_some();
-        let selection = Selection { left_out, skips_unknown };
+        let selection = Selection { left_out, user: outputs.contains(&user).then_some(user) };
         // Rows need a column to be counted.
         match self.columns_for(selection).next() {
             Some(_) => selection,
@@ -138,14 +138,15 @@ impl Predictor {
     }
 
     async fn fetch_selected(&self, selection: Selection, rows: Encoded) -> Result<Selected<'_>> {
-        let mut known = None;
-        if selection.skips_unknown
-            && let Some(rows) = self.without_unknown_items(&rows).await?
+        // A second run keeps the tally and the scores the same with and without `user`.
+        let mut user = None;
+        if let Some(output) = selection.user
+            && let Some(known) = self.without_unknown_items(&rows).await?
         {
-            known = Some(self.fetch_batches(vec![Cow::Owned(rows)]).await?);
+            user = Some((output, self.fetch_batches(vec![Cow::Owned(known)]).await?));
         }
         let all = self.fetch_batches(vec![Cow::Owned(rows)]).await?;
-        Ok(Selected { all, known, is_counted: true })
+        Ok(Selected { all, user, is_counted: true })
     }
 
     /// Returns `rows` without the unknown items of their histories, or `None` if they have none.
@@ -186,11 +187,6 @@ impl Predictor {
         }
         let rows = self.encode_repeated(selection, columns)?;
         // Boxing keeps the future of every other request small.
-        if !selection.is_one_sided() && Box::pin(self.without_unknown_items(&rows)).await?.is_none()
-        {
-            // This computes the user's side once for all candidates.
-            return Box::pin(self.fetch_for_user(columns)).await;
-        }
         let mut selected = Box::pin(self.fetch_selected(selection, rows)).await?;
         selected.is_counted = !selection.is_one_sided();
         let work = Work::Selected(selected.into());

@@ -17,7 +17,6 @@ use super::rows::KeyRows;
 use super::search::{self, BLOCK_ITEMS, Block, Hit, Query};
 use super::slices::Share;
 use super::towers::require_separable;
-use crate::fetch::block_on;
 use crate::sides::vector_outputs;
 use crate::{Encoded, Error, Predictions, Predictor, Result};
 
@@ -371,10 +370,9 @@ impl Index {
     /// Scores `items` for the one row of `user`, which has all of the model's columns.
     pub(super) fn predict(&self, user: &RecordBatch, items: &[u32]) -> Result<Predictions> {
         let mut values = vec![Vec::new(); self.model.outputs().len()];
-        let selection = self.model.selection(&Vec::from_iter(0..values.len()));
         for items in items.chunks(BLOCK_ITEMS) {
             let columns = self.all_columns(items.len(), &[&self.item_columns(items)?, user]);
-            let scored = block_on(self.model.fetch_columns(selection, &columns))?.run(None)?;
+            let scored = self.model.run_for_user(&columns, None)?;
             values.iter_mut().zip(scored.values).for_each(|(all, new)| all.extend(new));
         }
         Ok(Predictions { rows: items.len(), values })
