@@ -73,7 +73,7 @@ serving:
   tlsSecret: ""
   # Groups of servers that hold the model together, such as `{a: {servers: 6}}`. A group has 2
   # `copies` of each slice by default. It can have its own `args`, `resources`, `scratchSize`,
-  # `tlsSecret`, `nodeSelector` and `tolerations`.
+  # `tlsSecret`, `nodeSelector` and `tolerations`. `servers: 0` removes it.
   groups: {}
   # The group that gets the requests. If it is empty, they go to servers that each hold the whole model.
   activeGroup: ""

@@ -49,7 +49,7 @@ OPTIONAL_PARTS = "--set=serving.job=clicks,serving.groups.a.servers=3,podMonitor
 # Changes to OPTIONAL_PARTS that the chart must refuse, and words of each error.
 REFUSED_VALUES = {
     "serving.activeGroup=b": "no such group",
-    "serving.activeGroup=a,serving.groups.a=null": "no such group",
+    "serving.activeGroup=a,serving.groups.a.servers=0": "no such group",
     "serving.job=": "needs serving.job",
     "serving.groups.a.copies=1": "at least 2 copies",
     "serving.groups.a.copies=4": "no more copies than servers",

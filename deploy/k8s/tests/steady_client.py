@@ -82,7 +82,9 @@ def main(service):
                 print(f"{time.strftime('%H:%M:%S')} a request to {pod} failed: {error!r}", file=sys.stderr)
                 counts["requests_failed"] += 1
                 continue
-            counts["answers_wrong"] += scores != COUNTS
+            if scores != COUNTS:
+                print(f"{time.strftime('%H:%M:%S')} {pod} gave wrong scores of {version}", file=sys.stderr)
+                counts["answers_wrong"] += 1
             owners.add(pod.rpartition("-")[0])
             versions.add(version)
             # A response with `Connection: close` has closed the socket.

@@ -1,7 +1,7 @@
 {{- $groups := dict }}
 {{- range $name, $group := .Values.serving.groups }}
-{{- /* `--set serving.groups.NAME=null` can leave the key behind. */}}
-{{- if $group }}
+{{- /* With `--reuse-values`, null does not remove a key, so a group is removed by having no servers. */}}
+{{- if $group.servers }}
 {{- $_ := set $groups $name (mergeOverwrite (dict "copies" 2) (deepCopy $.Values.serving) $group) }}
 {{- end }}
 {{- end }}
