@@ -19,6 +19,8 @@ use crate::{Error, Result};
 const ROW_MEMORY: &str = "DOWNPOUR_ROW_MEMORY";
 /// The largest cache of a process that may share its memory limit with many others.
 const SHARED_CACHE_BYTES_MAX: u64 = 256 << 20;
+/// The tables that are used in place beside a cache take at most this part of its size.
+const SMALL_TABLES_DIVISOR: u64 = 4;
 /// The number of rows in a set.
 const WAYS: usize = 16;
 /// The number of times that the hand can pass a row without evicting it.
@@ -70,8 +72,8 @@ impl Budget {
         text.trim().parse().map(Self::new).map_err(invalid)
     }
 
-    /// Gives all `tables` a cache, unless they fit in memory. Small ones get it too, because the
-    /// reads from the large ones push their pages out of the page cache.
+    /// Gives `tables` a cache, unless they fit in memory. The smallest ones are still used in
+    /// place, which takes half of the CPU time of a fetch.
     pub(crate) fn apply(self, tables: &mut [Table]) {
         let table_bytes: u64 = tables.iter().map(Table::stored_bytes).sum();
         if table_bytes <= self.in_place_bytes {
@@ -79,8 +81,15 @@ impl Budget {
         }
         let cache_bytes = self.cache_bytes;
         info!(table_bytes, cache_bytes, "the tables do not fit in memory, so rows are cached");
+        let mut tables = Vec::from_iter(tables);
+        tables.sort_by_key(|table| table.stored_bytes());
+        let mut total_bytes = 0;
+        tables.retain(|table| {
+            total_bytes += table.stored_bytes();
+            total_bytes > cache_bytes / SMALL_TABLES_DIVISOR
+        });
         let mut rows = BTreeMap::<usize, u64>::new();
-        for table in &*tables {
+        for table in &tables {
             *rows.entry(table.dim).or_default() += table.stored_rows();
         }
         let mut pools = BTreeMap::new();
