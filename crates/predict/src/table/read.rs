@@ -3,6 +3,9 @@
 //! A page fault waits for one page at a time. So each step of the search among the mapped keys
 //! first announces its pages for all keys, which lets the disk work on them in parallel.
 
+use std::hint::black_box;
+use std::time::{Duration, Instant};
+
 use downpour_model::export::TableFile;
 use downpour_platform::will_need;
 use tokio::runtime::Handle;
@@ -12,6 +15,8 @@ use crate::{Result, TableKeys, TableRows, blocking};
 
 /// The number of keys whose pages are read together. More could evict each other before their use.
 const KEYS_MAX: usize = 512;
+/// A search that takes longer has probably waited for the disk.
+const RESIDENT_SEARCH_MAX: Duration = Duration::from_micros(20);
 /// How far from its last guess a search usually ends, in keys.
 const MARGIN: usize = 8;
 
@@ -103,8 +108,8 @@ fn read_from_memory(tables: &[Table], wanted: &[TableKeys]) -> (Vec<Answer>, Vec
     (answers, misses)
 }
 
-/// `tables` has the table of each answer.
-fn read_from_disk(tables: &[Table], misses: &[Miss], answers: &mut [Answer]) -> Result<()> {
+/// Brings the pages with the keys of `misses` into memory.
+fn load_keys(tables: &[Table], misses: &[Miss]) {
     let mut searches: Vec<(&[u64], u64, usize)> = Vec::new();
     for miss in misses {
         let table = &tables[miss.answer];
@@ -113,14 +118,26 @@ fn read_from_disk(tables: &[Table], misses: &[Miss], answers: &mut [Answer]) -> 
         let files = spilled.chain(exported).filter(|keys| !keys.is_empty());
         searches.extend(files.map(|keys| (keys, miss.key, 0)));
     }
+    // Announcing pages that are already there would take a sixth of a request's CPU time.
+    let first_wait = searches.iter().position(|&(keys, key, _)| {
+        let start = Instant::now();
+        black_box(position(keys, key).is_ok());
+        start.elapsed() > RESIDENT_SEARCH_MAX
+    });
+    let Some(first_wait) = first_wait else { return };
     // The second guess is nearly always on the right page.
     for _ in 0..2 {
-        for (keys, key, guess) in &mut searches {
+        for (keys, key, guess) in &mut searches[first_wait + 1..] {
             *guess = interpolate(keys, *key, *guess);
             let near = guess.saturating_sub(MARGIN)..keys.len().min(*guess + MARGIN);
             will_need(&keys[near]);
         }
     }
+}
+
+/// `tables` has the table of each answer.
+fn read_from_disk(tables: &[Table], misses: &[Miss], answers: &mut [Answer]) -> Result<()> {
+    load_keys(tables, misses);
     // Spilled rows have no checksums, and are read through the page cache.
     let mut spilled = Vec::new();
     let mut exported = Vec::new();
