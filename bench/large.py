@@ -375,11 +375,12 @@ def measure_start(args, memory):
     ports = free_ports(GROUP_SERVERS)
     member = member_flags(ports, 2)
     export = "--model=s3://bucket/export"
+    baseline_export = f"--model=s3://bucket/{args.baseline_export}"
     member_seconds = []
     whole_seconds = []
     for _ in range(3):
         member_seconds.append(start(export, *member, memory=memory)[0])
-        whole_seconds.append(start(export, program=args.baseline)[0])
+        whole_seconds.append(start(baseline_export, program=args.baseline)[0])
     report(
         case="start",
         member_s=statistics.median(member_seconds),
@@ -424,6 +425,9 @@ def main():
     parser.add_argument(
         "--baseline",
         help="the downpour-serve whose start `group` compares with (default: this one)",
+    )
+    parser.add_argument(
+        "--baseline-export", default="export", help="a folder in DIR that the baseline can read"
     )
     args = parser.parse_args()
     args.dir = args.dir.resolve()
