@@ -41,6 +41,8 @@ GROUP_SERVERS = 6
 #: The seconds that a distant bucket takes for each request.
 BUCKET_LATENCY = 0.03
 
+_reservations = []
+
 
 def report(**figures):
     for name, value in figures.items():
@@ -291,9 +293,13 @@ def directory_bytes(directory):
 
 
 def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-        return [stack.enter_context(listener).getsockname()[1] for listener in listeners]
+    """Reserves ports, which a bucket or a connection could take before their server starts."""
+    for _ in range(count):
+        reservation = socket.socket()
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        _reservations.append(reservation)
+    return [reservation.getsockname()[1] for reservation in _reservations[-count:]]
 
 
 def cpu_per_request(args, servers):
