@@ -307,15 +307,20 @@ impl Builder {
 
     /// Notes an input that the model does not use.
     fn ignore(&mut self, name: &str) -> Result<()> {
-        // Ignoring misspelled weights would change the scores.
+        self.check_spelling(name)?;
+        if self.unused.len() < 5 {
+            self.unused.push(quote(name));
+        }
+        Ok(())
+    }
+
+    /// Refuses misspelled weights or lengths, because ignoring them would change the scores.
+    fn check_spelling(&self, name: &str) -> Result<()> {
         if let Some((column, suffix)) = name.rsplit_once("__")
             && (suffix.starts_with("weight") || suffix.starts_with("length"))
             && self.inputs.model.inputs.contains_key(column)
         {
             return Err(Error::invalid(format!("expected {column}{LENGTHS} or {column}{WEIGHTS}")));
-        }
-        if self.unused.len() < 5 {
-            self.unused.push(quote(name));
         }
         Ok(())
     }

@@ -91,9 +91,12 @@ impl Rows {
                 parser.skip()
             }
             _ => {
-                if self.count == 0 {
-                    self.builder.ignore(name).map_err(|error| error.in_input(name))?;
-                }
+                // The first row's unused fields are enough for the hint in an error.
+                let checked = match self.count {
+                    0 => self.builder.ignore(name),
+                    _ => self.builder.check_spelling(name),
+                };
+                checked.map_err(|error| error.in_input(name))?;
                 parser.skip()
             }
         }

@@ -95,6 +95,9 @@ fn decode(model: &Arc<Model>, body: &[u8], rows_max: usize) -> Result<(Inputs, V
     let mut signature = Cow::from("");
     let mut has_instances = false;
     parser.object(|parser, key| match key {
+        "instances" if has_instances => {
+            Err(Error::invalid("the request has \"instances\" twice; send one list of rows"))
+        }
         "instances" => {
             has_instances = true;
             parser.array(|parser| rows.read(parser))

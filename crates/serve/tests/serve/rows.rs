@@ -64,6 +64,7 @@ fn malformed_rows_are_named() {
         (json!([blank, [1, [], 2]]), 400, ["instances[1]", "object"]),
         (json!([row(json!({"user": {"b64": "YQ=="}}))]), 400, ["user", "number"]),
         (json!([row(json!({"tags__weights": [1]}))]), 400, ["tags__weights", "by key"]),
+        (json!([blank, row(json!({"tags__weight": [1]}))]), 400, ["instances[1]", "tags__weight"]),
         (json!([row(json!({"tags": ["a", 0.5]}))]), 400, ["tags", "floats and text"]),
         (json!([row(json!({"price": [1, 2]}))]), 400, ["price", "one value"]),
         (json!([blank, blank, blank]), 413, ["limit of 2", "--request-rows-max"]),
@@ -72,4 +73,6 @@ fn malformed_rows_are_named() {
     }
     let request = json!({"signature_name": "clack", "instances": []});
     post(&server, PREDICT, &request).assert_error(400, &["clack", "click"]);
+    let twice = br#"{"instances": [], "instances": []}"#;
+    Client::new(&server.address).call("POST", PREDICT, "", twice).assert_error(400, &["twice"]);
 }
