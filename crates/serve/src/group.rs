@@ -32,8 +32,8 @@ pub(crate) use self::editions::Edition;
 use self::editions::Editions;
 use self::link::{Failure, Health, Link};
 use self::messages::{
-    CALL_BYTES_MAX, Caller, Identity, MESSAGE_BYTES_MAX, RowsRequest, RowsResponse, SEARCH_ROUTE,
-    STATUS_ROUTE, Status, StatusRequest, call_bytes,
+    CALL_BYTES_MAX, Caller, Identity, MESSAGE_BYTES_MAX, Report, RowsRequest, RowsResponse,
+    SEARCH_ROUTE, STATUS_ROUTE, Status, StatusRequest, call_bytes,
 };
 use self::source::{Peers, Source};
 use self::versions::{Peer, Versions};
@@ -126,17 +126,26 @@ impl Group {
         action: impl FnOnce(&mut Versions<Arc<Predictor>>, &[Peer]) -> R,
     ) -> R {
         let mut versions = self.versions[position].lock();
+        self.with_peers(|status| status.models.get(position), |peers| action(&mut versions, peers))
+    }
+
+    /// Runs `action` on the live peers, each with the report that `report_of` finds in its status.
+    fn with_peers<R>(
+        &self,
+        report_of: impl Fn(&Status) -> Option<&Report>,
+        action: impl FnOnce(&[Peer]) -> R,
+    ) -> R {
         let healths = self.peers.others().map(|link| (link.member, link.health.load_full()));
         let healths = Vec::from_iter(healths);
         let mut peers = Vec::new();
         for (member, health) in &healths {
             if let Health::Live(status) = &**health
-                && let Some(report) = status.models.get(position)
+                && let Some(report) = report_of(status)
             {
                 peers.push(Peer { member: *member, report, reaches_us: status.reaches_caller });
             }
         }
-        action(&mut versions, &peers)
+        action(&peers)
     }
 
     /// Offers a version to the peers, and serves it once they have it too.

@@ -35,8 +35,8 @@ const OPEN_ROUTES: [&str; 4] = [
     "/inference.GRPCInferenceService/ServerReady",
 ];
 
-/// The prefix of the routes that only the servers of a group may call.
-const PEER_ROUTES: &str = "/peer/";
+/// The routes that only the servers of a group may call.
+const PEER_ROUTES: [&str; 3] = [STATUS_ROUTE, ROWS_ROUTE, SEARCH_ROUTE];
 
 /// Time that a closing connection gets to deliver its last response.
 const LINGER: Duration = Duration::from_secs(1);
@@ -177,8 +177,8 @@ async fn respond(
     let is_grpc =
         content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     let server = &connection.batcher.server;
-    let is_from_peer = head.uri.path().starts_with(PEER_ROUTES);
-    let refusal = match is_from_peer {
+    let is_peer = PEER_ROUTES.contains(&head.uri.path());
+    let refusal = match is_peer {
         true => server.credentials.load().check_peer_token(&head.headers).err(),
         false => server.credentials.load().check_token(&head.headers).err(),
     };
@@ -190,7 +190,6 @@ async fn respond(
             false => transport::error_reply(&error).map(Either::Left),
         });
     }
-    let is_peer = [STATUS_ROUTE, ROWS_ROUTE, SEARCH_ROUTE].contains(&head.uri.path());
     let is_http1 = head.version < Version::HTTP_2;
     let mut response = match is_grpc {
         true => grpc::handle(&connection.batcher, head, body).await,

@@ -107,18 +107,10 @@ impl Group {
         action: impl FnOnce(&mut Versions<Arc<Edition>>, &[Peer]) -> R,
     ) -> R {
         let mut editions = self.editions.held.lock();
-        let healths = self.peers.others().map(|link| (link.member, link.health.load_full()));
-        let healths = Vec::from_iter(healths);
-        let mut peers = Vec::new();
-        for (member, health) in &healths {
-            if let Health::Live(status) = &**health
-                && let Some(catalog) = &status.catalog
-            {
-                let report = &catalog.editions;
-                peers.push(Peer { member: *member, report, reaches_us: status.reaches_caller });
-            }
-        }
-        action(&mut editions, &peers)
+        self.with_peers(
+            |status| status.catalog.as_ref().map(|catalog| &catalog.editions),
+            |peers| action(&mut editions, peers),
+        )
     }
 
     /// Offers an edition to the peers, and serves it once they have it too.
