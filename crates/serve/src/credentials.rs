@@ -89,7 +89,10 @@ fn read_tokens(config: &Config) -> anyhow::Result<Tokens> {
     let mut texts = Vec::new();
     for path in &config.token_file {
         let text = std::fs::read_to_string(path);
-        texts.push(text.with_context(|| format!("cannot read {path} (--token-file)"))?);
+        let text = text.with_context(|| format!("cannot read {path} (--token-file)"))?;
+        // The peers' file alone would let in every client that has a certificate.
+        ensure!(!text.trim().is_empty(), "{path} (--token-file) must have one token on each line");
+        texts.push(text);
     }
     let file = format!("{} (--token-file)", config.token_file.join(" with "));
     parse_tokens(&texts.join("\n"), &file, config)
