@@ -89,10 +89,22 @@ pub struct Config {
     /// goes first
     #[arg(long, value_name = "AMOUNT")]
     pub data_nice: u8,
-    /// Limit on resident memory, in bytes. Near the limit, new keys are rejected and existing rows
-    /// keep training. 0 means unlimited
+    /// Limit on resident memory, in bytes. Near the limit, rows move to --disk. Without room there,
+    /// new keys are rejected and existing rows keep training. 0 means unlimited, or with --disk,
+    /// 90% of the memory of the container or machine
     #[arg(long, value_name = "BYTES")]
     pub memory_limit: u64,
+    /// Directory on a local SSD for the rows that do not fit into --memory-limit. Its contents are
+    /// scratch data, which a restart discards (default: all rows stay in memory)
+    #[arg(long, value_name = "DIR")]
+    pub disk: Option<PathBuf>,
+    /// Limit on the space used in --disk, in bytes. 0 means 90% of the space that is free at startup
+    #[arg(long, value_name = "BYTES")]
+    pub disk_limit: u64,
+    /// For tests: move rows to --disk as soon as all replicas together use this many bytes of
+    /// memory. 0 moves them only near --memory-limit
+    #[arg(long, value_name = "BYTES")]
+    pub disk_cache_bytes: u64,
     /// Maximum bytes of replicas assigned to this server by moves and recovery. Load is balanced in
     /// proportion to this value. 0 derives it from 90% of --memory-limit
     #[arg(long, value_name = "BYTES")]
@@ -129,6 +141,9 @@ impl Default for Config {
             data_threads: 0,
             data_nice: 0,
             memory_limit: 0,
+            disk: None,
+            disk_limit: 0,
+            disk_cache_bytes: 0,
             capacity_bytes: 0,
             tls_dir: None,
             common: Common::default(),

@@ -43,5 +43,5 @@ mod test_support;
 mod throttle;
 
 pub use config::Config;
-pub use server::run;
+pub use server::{run, run_on};
 pub use storage::allocator::Allocator;

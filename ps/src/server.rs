@@ -1,5 +1,7 @@
 //! Starts and runs the server.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +28,7 @@ use crate::pacing::Pacer;
 use crate::rpc::accept::{self, Dispatcher};
 use crate::rpc::decode_limits::BoundedServer;
 use crate::rpc::{clock, replica, service};
+use crate::storage::disk::Disk;
 use crate::storage::memory::Memory;
 
 /// Grace period for open connections during shutdown.
@@ -52,8 +55,39 @@ const ACCEPTED_MAX: usize = 1024;
 /// Runs a parameter server on `listener` until `node`'s token is canceled.
 ///
 /// # Errors
-/// Fails if a coordinator address is invalid or the coordinators permanently reject this server.
+/// Fails if a coordinator address is invalid, the disk cannot be used, or the coordinators
+/// permanently reject this server.
 pub async fn run(mut config: Config, listener: TcpListener, node: Node) -> anyhow::Result<()> {
+    let Some(directory) = &config.disk else { return run_on(None, config, listener, node).await };
+    let disk = open_disk(directory, config.disk_limit).with_context(|| {
+        format!("cannot use --disk {}; name a writable directory", directory.display())
+    })?;
+    if config.memory_limit == 0 {
+        let memory = downpour_platform::memory_limit()
+            .context("cannot read the size of this machine's memory; set --memory-limit")?;
+        config.memory_limit = memory / 10 * 9;
+    }
+    run_on(Some(disk), config, listener, node).await
+}
+
+fn open_disk(directory: &Path, limit: u64) -> io::Result<Arc<Disk>> {
+    std::fs::create_dir_all(directory)?;
+    let space = rustix::fs::statvfs(directory)?;
+    let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
+    Disk::open(directory, if limit == 0 { free_bytes / 10 * 9 } else { limit })
+}
+
+/// Like [`run`], with `disk` in place of the one that `config` describes. Tests and simulations
+/// pass a disk that has faults.
+///
+/// # Errors
+/// Fails if a coordinator address is invalid or the coordinators permanently reject this server.
+pub async fn run_on(
+    disk: Option<Arc<Disk>>,
+    mut config: Config,
+    listener: TcpListener,
+    node: Node,
+) -> anyhow::Result<()> {
     let address = match &config.common.advertise {
         Some(address) => address.clone(),
         None => {
@@ -83,7 +117,7 @@ pub async fn run(mut config: Config, listener: TcpListener, node: Node) -> anyho
     let pacer = Pacer::new(config.transfer_bytes_per_s, metrics.clone());
     let threads = DataThreads::start(config.data_threads(), &shutdown, DRAIN_TIMEOUT)?;
     threads.lower_priority(config.data_nice);
-    let process = Process { config, coordinators, metrics, memory, pacer, threads, shutdown };
+    let process = Process { config, coordinators, metrics, memory, disk, pacer, threads, shutdown };
     let process = Arc::new(process);
     let watched = Arc::clone(&process);
     let token = node.shutdown.token();

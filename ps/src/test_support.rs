@@ -39,6 +39,7 @@ pub(crate) fn serving_with(change: impl FnOnce(&mut Config)) -> (Arc<ServerState
         coordinators: Coordinators::new(vec!["127.0.0.1:1".into()]).expect("an address"),
         metrics,
         memory: Memory::unlimited(),
+        disk: None,
         threads: THREADS.clone(),
         shutdown: Shutdown::new(),
     };

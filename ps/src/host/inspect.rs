@@ -17,6 +17,7 @@ use crate::shard::{CommitStatus, Contact, Role};
 static SERVERS: Mutex<BTreeMap<String, Weak<ArcSwapOption<ServerState>>>> =
     Mutex::new(BTreeMap::new());
 static SAVE_DELAYS: Mutex<BTreeMap<&str, (ShardId, Duration)>> = Mutex::new(BTreeMap::new());
+static DISK_DELAYS: Mutex<BTreeMap<String, Duration>> = Mutex::new(BTreeMap::new());
 
 /// Returns the boot time of the server with the given name.
 pub type Clock = fn(&str) -> Duration;
@@ -48,6 +49,19 @@ pub fn delay_saves(job: &'static str, shard: ShardId, delay: Duration) {
 pub(crate) async fn before_save(job: &str, shard: ShardId) {
     let delayed = SAVE_DELAYS.lock().get(job).copied().filter(|&(id, _)| id == shard);
     if let Some((.., delay)) = delayed {
+        tokio::time::sleep(delay).await;
+    }
+}
+
+/// Makes each batch of reads and each flush of the named server's disk take `delay` longer, until
+/// the next call. A read under a shard's lock takes no time.
+pub fn delay_disk(server: &str, delay: Duration) {
+    DISK_DELAYS.lock().insert(server.to_owned(), delay);
+}
+
+pub(crate) async fn before_disk(server: &str) {
+    let delay = DISK_DELAYS.lock().get(server).copied();
+    if let Some(delay) = delay {
         tokio::time::sleep(delay).await;
     }
 }

@@ -49,6 +49,7 @@ use crate::metrics::staleness::StalenessMetrics;
 use crate::pacing::Pacer;
 use crate::shard::state::{RejectedNewKeys, ShardState, Staleness};
 use crate::shard::{EvictionReason, NotServed, Redirect, Role, Shard};
+use crate::storage::disk::Disk;
 use crate::storage::memory::Memory;
 
 /// State shared by all incarnations of this process.
@@ -58,6 +59,8 @@ pub(crate) struct Process {
     pub(crate) coordinators: Coordinators,
     pub(crate) metrics: ServerMetrics,
     pub(crate) memory: Memory,
+    /// The place for the rows that do not fit into memory.
+    pub(crate) disk: Option<Arc<Disk>>,
     pub(crate) pacer: Pacer,
     /// Threads that serve framed connections.
     pub(crate) threads: DataThreads,
