@@ -22,7 +22,7 @@ from downpour._training import _precision, _wrappers
 from downpour._training._compiled import CompiledLoss, CompileSource, Method
 from downpour._training._groups import DenseSource
 from downpour._training._label_check import LabelCheck
-from downpour._training._loader import Loader, Validation
+from downpour._training._loader import Loader, RejectedKeys, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._optimizer import Optimizer
 from downpour._training._precision import Precision, PrecisionSource
@@ -57,6 +57,7 @@ class History(TypedDict):
     validation: list[dict[str, Any]]
     best: Mapping[str, Any] | None
     stopped_early: bool
+    rejected_keys: RejectedKeys | None
 
 
 def fit(
@@ -246,6 +247,7 @@ class Run:
             "validation": self._validations,
             "best": loader.best,
             "stopped_early": loader.stopped_early,
+            "rejected_keys": loader.rejected_keys,
         }
 
     def _repeat_after_failures(self, run_loop: Callable[[], None], loader: Loader) -> None:

@@ -317,8 +317,8 @@ class Job:
         Returns:
             `train` has this worker's `epoch`, `samples` and mean `loss` for each epoch of this
             call. `validation` has the metrics of the validations that this worker ran, each with
-            the last `epoch` that it trained, or 0. `best` and `stopped_early` cover the whole job,
-            as in `Loader`. All of them count epochs from 1.
+            the last `epoch` that it trained, or 0. `best`, `stopped_early` and `rejected_keys`
+            cover the whole job, as in `Loader`. All of them count epochs from 1.
 
         Raises:
             UsageError: The model's results do not fit the labels, or `device` is a missing GPU.

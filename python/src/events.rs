@@ -170,6 +170,7 @@ pub(crate) struct LoopEnd {
     best: Option<BestScore>,
     /// `None` if the loop had nothing to train.
     timing: Option<LoopTiming>,
+    rejected_keys: Option<RejectedKeys>,
     /// The result of `Job.evaluate`, whose names depend on the schema, as a JSON object.
     metrics: Option<String>,
 }
@@ -199,6 +200,7 @@ impl LoopEnd {
             is_step_void,
             best: summary.best.map(BestScore::from),
             timing: (!start.done).then(|| LoopTiming::new(steps)),
+            rejected_keys: steps.rejected_keys().map(RejectedKeys::from),
             ..Self::default()
         }
     }
@@ -220,6 +222,22 @@ impl From<downpour_engine::BestScore> for BestScore {
     fn from(best: downpour_engine::BestScore) -> Self {
         let downpour_engine::BestScore { monitor, value, clock, epoch, saved } = best;
         Self { metric: monitor.metric, maximize: monitor.maximize, value, clock, epoch, saved }
+    }
+}
+
+/// See [`downpour_engine::RejectedKeys`].
+#[derive(Clone)]
+#[pyclass(frozen, get_all, module = "downpour._native")]
+pub(crate) struct RejectedKeys {
+    dropped_updates: u64,
+    share: f64,
+    remedy: String,
+}
+
+impl From<downpour_engine::RejectedKeys> for RejectedKeys {
+    fn from(rejected: downpour_engine::RejectedKeys) -> Self {
+        let downpour_engine::RejectedKeys { dropped_updates, share, remedy } = rejected;
+        Self { dropped_updates, share, remedy: remedy.into() }
     }
 }
 

@@ -103,6 +103,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<data::Schema>()?;
     module.add_class::<events::BestScore>()?;
     module.add_class::<events::LoopEnd>()?;
+    module.add_class::<events::RejectedKeys>()?;
     module.add_class::<events::LoopStep>()?;
     module.add_class::<events::LoopTiming>()?;
     module.add_class::<events::StepRows>()?;

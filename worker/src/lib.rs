@@ -77,9 +77,10 @@ pub use downpour_engine::{
     Encoded, Error as EngineError, Event, Every, Eviction, Features, FileSpec, Ftrl, Init,
     LabelUse, Length, LoopReport, LrDecay, MergeRule, ModelSpec, Momentum, Monitor, NonFinite,
     OnNonFinite, OptimizerSpec, OutputKind, Parquet, Paths, Plateau, Pooling, Position, Projection,
-    RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Schedule, Schema, Sgd, Sharing, Signature,
-    Source, SparseAdam, Staleness, Start, StartPosition, Storage, StreamOptions, Streaming, Table,
-    TableHandle, Targets, Timing, Transport, Validation, ValidationSummary, signature,
+    RejectedKeys, RmsProp, RolledBack, RowFormat, RowwiseAdagrad, Schedule, Schema, Sgd, Sharing,
+    Signature, Source, SparseAdam, Staleness, Start, StartPosition, Storage, StreamOptions,
+    Streaming, Table, TableHandle, Targets, Timing, Transport, Validation, ValidationSummary,
+    signature,
 };
 pub use downpour_model::{BuiltIn, Network};
 pub use error::{Error, Result};

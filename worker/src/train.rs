@@ -111,6 +111,7 @@ forward!(Steps {
         fn waited() -> Duration;
         fn validation_summary() -> ValidationSummary;
         fn staleness() -> Staleness;
+        fn rejected_keys() -> Option<crate::RejectedKeys>;
     }
 });
 

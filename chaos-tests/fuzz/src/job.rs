@@ -199,6 +199,7 @@ pub fn apply(shard: &mut Shard, request: v1::PushRequest, headroom: u64) {
             updates: part.updates.into_iter().map(update).collect(),
             steps: request.steps.iter().copied().map(Into::into).collect(),
             trained: None,
+            dropped_rows: 0,
         };
         let context = PushContext {
             epoch: shard.epoch(),

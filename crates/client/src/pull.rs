@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, SessionId, VariableId};
+use downpour_core::id::{JobId, Lsn, PrimaryEpoch, ServerRef, SessionId, ShardId, VariableId};
 use downpour_core::model::encoding::Encoding;
 use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::sim_bugs::{Bug, planted};
@@ -54,6 +54,8 @@ pub struct PullOptions<'a> {
     pub latest: bool,
     /// Whether to read shard 0 even if it has none of the values, for the job's progress.
     pub progress: bool,
+    /// Whether to count the row updates of all shards. The pull must ask for no values.
+    pub row_updates: bool,
     /// The optimizer state to read.
     pub state: Option<&'a mut OptimizerState>,
     /// The W3C `traceparent` under which the servers record their spans, unless it is empty.
@@ -114,7 +116,7 @@ impl Puller {
     ) -> Result<Option<PullPosition>, Error> {
         let mut changes = self.watched.subscribe();
         let mut ended = self.ended.subscribe();
-        let PullOptions { compresses, latest, progress, .. } = *options;
+        let PullOptions { compresses, latest, progress, row_updates, .. } = *options;
         let traceparent = &options.traceparent;
         let mut optimizer_state = options.state.as_deref_mut();
         let job = self.watched.current();
@@ -136,6 +138,9 @@ impl Puller {
             compresses,
             self.servers.message_bytes(),
         )?;
+        if row_updates {
+            work.extend((0..job.view.spec.shards).map(ShardId).map(Work::counts));
+        }
         if progress {
             Work::add_progress(&mut work);
         }
@@ -299,6 +304,8 @@ impl Puller {
                         pulled.progress = convert::progress::from_wire(values.progress)
                             .map_err(|invalid| protocol_error(invalid.to_string()))?;
                     }
+                    let updates = convert::progress::row_updates_from_wire(values.row_updates);
+                    pulled.row_updates = pulled.row_updates.plus(updates);
                     pulled.changes.push((shard, Lsn(values.changed_lsn)));
                     if let Some(v1::PulledState { sequence, .. }) = values.state {
                         let lowest = pulled.sequences.entry(shard).or_insert(sequence);

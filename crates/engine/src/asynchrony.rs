@@ -116,7 +116,7 @@ impl Asynchrony {
         traceparent: Bytes,
     ) -> PullOptions<'static> {
         let latest = trains && self.missed_steps() > 0;
-        PullOptions { compresses, latest, progress: false, state: None, traceparent }
+        PullOptions { compresses, latest, traceparent, ..PullOptions::default() }
     }
 
     /// Returns true if most recent steps have missed no update of another worker.

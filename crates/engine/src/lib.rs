@@ -111,8 +111,9 @@ pub use tokio_util::sync::CancellationToken;
 pub use train::{
     BatchRows, BestScore, Computation, DeferredPush, DenseValues, DenseWeights, EvaluateBuilder,
     Evaluation, Event, Feed, Found, GradientStats, Group, Lookup, LoopReport, ManualLoop, Monitor,
-    OnNonFinite, Parameters, Passes, Plateau, Position, PulledValues, Received, Sharing, Staleness,
-    Step, StepState, Steps, StreamScores, Timing, TrainBuilder, Validation, ValidationSummary,
+    OnNonFinite, Parameters, Passes, Plateau, Position, PulledValues, Received, RejectedKeys,
+    Sharing, Staleness, Step, StepState, Steps, StreamScores, Timing, TrainBuilder, Validation,
+    ValidationSummary,
 };
 pub use variables::{Optimizers, Variables, variable_name, why_untrainable};
 

@@ -25,6 +25,7 @@ mod progress;
 mod progressive;
 mod pulled_rows;
 mod reader;
+mod rejected_keys;
 mod replay;
 mod report;
 mod rounds;
@@ -76,6 +77,7 @@ pub use progress::Position;
 use progress::Progress;
 pub use progressive::StreamScores;
 use reader::{Assignment, KnownInputs, ReaderEvent};
+pub use rejected_keys::RejectedKeys;
 pub use report::LoopReport;
 use report::Reporter;
 pub use sharing::Sharing;
@@ -384,6 +386,7 @@ pub struct Steps {
     /// The job's tasks and their lease loop, if the loop reads training data.
     tasks: Option<(Arc<Tasks>, JoinHandle<Result<()>>)>,
     finished_by_us: bool,
+    rejected_keys: Option<RejectedKeys>,
     /// Set if the loop reads training data.
     validator: Option<Validator>,
     start_position: StartPosition,
@@ -519,6 +522,7 @@ impl Steps {
             position_rx,
             tasks,
             finished_by_us: false,
+            rejected_keys: None,
             validator,
             blocker,
             context,
@@ -547,7 +551,7 @@ impl Steps {
         }
         if self.commands.is_none() {
             // Finish the shutdown, which fails the first time if steps were still open.
-            self.shut_down()?;
+            self.end()?;
             return Ok(None);
         }
         if self.open() > 0 && self.is_in_rounds() {
@@ -603,7 +607,7 @@ impl Steps {
             self.waited += wait_start.elapsed();
             return Ok(Some(Event::Validate));
         }
-        let ended = if loaded.is_none() { self.shut_down() } else { Ok(()) };
+        let ended = if loaded.is_none() { self.end() } else { Ok(()) };
         self.waited += wait_start.elapsed();
         ended?;
         let (Some(mut loaded), Some(commands)) = (loaded, self.commands.clone()) else {

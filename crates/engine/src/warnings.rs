@@ -21,6 +21,12 @@ impl Warnings {
         }
     }
 
+    /// Logs `message` unless it is the last warning about `subject`, which it replaces.
+    pub(crate) fn update(&self, subject: &str, message: &str) {
+        self.0.lock().retain(|(known, text)| known != subject || text == message);
+        self.warn(subject, message);
+    }
+
     /// Logs the new warnings of `check`, or fails with its error.
     pub(crate) fn report(&self, check: &DataCheck) -> Result<()> {
         check.warnings()?.iter().for_each(|message| self.warn(message, message));

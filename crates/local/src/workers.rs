@@ -96,6 +96,8 @@ pub struct WorkerReport {
     pub stale_steps: f64,
     /// The mean pipeline depth in effect.
     pub pipeline_depth: f64,
+    /// The job's `RejectedKeys` at the end of this worker's training, if there were any.
+    pub rejected_keys: Option<Value>,
     /// True if the worker was given test data.
     pub has_test_data: bool,
     /// The evaluation report, if this worker has evaluated the model.

@@ -1,7 +1,7 @@
 //! Converts a job's progress.
 
 use downpour_core::protocol::clocks::CLOCK_MAX;
-use downpour_core::protocol::progress::{JobProgress, StepProgress};
+use downpour_core::protocol::progress::{JobProgress, RowUpdates, StepProgress};
 
 use super::is_default;
 use crate::{Invalid, v1};
@@ -25,6 +25,20 @@ pub fn from_wire(wire: Option<v1::JobProgress>) -> Result<JobProgress, Invalid> 
     }
     // This turns -0 into 0, which is what the backups would receive.
     Ok(JobProgress { samples, steps, weight: weight + 0.0, weighted_samples })
+}
+
+/// Returns the wire form of `updates`, which is unset if there are none.
+#[must_use]
+pub fn row_updates_to_wire(updates: RowUpdates) -> Option<v1::RowUpdates> {
+    let RowUpdates { total, dropped } = updates;
+    (total > 0).then_some(v1::RowUpdates { total, dropped })
+}
+
+/// Undoes [`row_updates_to_wire`]. No more updates count as dropped than there are.
+#[must_use]
+pub fn row_updates_from_wire(wire: Option<v1::RowUpdates>) -> RowUpdates {
+    let v1::RowUpdates { total, dropped } = wire.unwrap_or_default();
+    RowUpdates { total, dropped: dropped.min(total) }
 }
 
 impl From<StepProgress> for v1::StepProgress {

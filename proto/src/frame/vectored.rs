@@ -283,6 +283,7 @@ impl Gather for v1::PulledPart {
         self.state.iter().for_each(|state| out.message(4, state));
         out.uint(5, self.changed_lsn);
         out.optional(20, self.progress.as_ref());
+        out.optional(21, self.row_updates.as_ref());
         out.uint(110, self.clock);
     }
 }
@@ -432,6 +433,7 @@ impl Gather for v1::PushRecord {
         out.optional(4, self.rejection.as_ref());
         self.updates.iter().for_each(|update| out.message(5, update));
         self.steps.iter().for_each(|step| out.small(6, step));
+        out.uint(7, self.dropped_rows);
         out.optional(20, self.trained.as_ref());
     }
 }
@@ -528,6 +530,7 @@ mod tests {
                     state,
                     changed_lsn: lsn / 2,
                     progress: Some(v1::JobProgress { samples: lsn, ..Default::default() }),
+                    row_updates: Some(v1::RowUpdates { total: lsn, dropped: clock }),
                     clock,
                 }))
             }),
@@ -650,6 +653,7 @@ mod tests {
             let trained = Some(v1::StepProgress { added: None, round: clock });
             let push = v1::PushRecord {
                 session, sequence: lsn, clock, rejection, updates, steps, trained,
+                dropped_rows: clock,
             };
             let bodies = [
                 None,

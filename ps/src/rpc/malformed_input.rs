@@ -102,6 +102,7 @@ fn some_records() -> v1::ShardRecords {
         }],
         steps: Vec::new(),
         trained: None,
+        dropped_rows: 0,
     };
     let variable = (&view(1, route(1, 1, 1, &[1])).variables[0]).into();
     let bodies = [v1::record::Body::Define(variable), v1::record::Body::Push(push)];

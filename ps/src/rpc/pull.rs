@@ -181,6 +181,9 @@ async fn pull_part(
         (pulled.lsn, pulled.clock) = (state.last().0, state.clock());
         pulled.changed_lsn = state.changed.0;
         pulled.progress = progress::to_wire(state.progress());
+        if part.rows.is_empty() && part.dense.is_empty() {
+            pulled.row_updates = progress::row_updates_to_wire(state.row_updates);
+        }
         sequence = part.state.as_ref().map(|wanted| state.last_sequence(SessionId(wanted.session)));
         for wanted in &part.dense {
             pulled.dense.push(pull_dense(state, wanted, version, remaining)?);

@@ -186,6 +186,7 @@ impl Header {
             steps: self.steps.iter().copied().map(Into::into).collect(),
             trained,
             rejection: None,
+            dropped_rows: 0,
             updates,
         };
         match server.round_capacity(key.job, &push) {

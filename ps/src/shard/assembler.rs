@@ -14,7 +14,9 @@ use downpour_core::model::spec::{Variable, check_range};
 use downpour_core::protocol::clocks::{CLOCK_SHARD, ClockTable};
 use downpour_core::protocol::lineage::Lineage;
 use downpour_core::protocol::marks::Marks;
+use downpour_core::protocol::progress::RowUpdates;
 use downpour_core::routing::Router;
+use downpour_proto::convert::progress::{row_updates_from_wire, row_updates_to_wire};
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use downpour_proto::{Invalid, v1};
 
@@ -66,6 +68,19 @@ struct SourceTable {
     counts: BTreeMap<u64, Bytes>,
 }
 
+/// Sums the counts of the old shards whose first keys go to the new one, so that the job's sums
+/// stay the same.
+fn inherited_row_updates(identity: ShardIdentity, headers: &[&ShardHeader]) -> RowUpdates {
+    let mut sum = RowUpdates::default();
+    for header in headers {
+        let heirs = overlapping(header.owner.shard, header.owner.shards, identity.shards);
+        if heirs.start == identity.shard.0 {
+            sum = sum.plus(row_updates_from_wire(header.metadata.row_updates));
+        }
+    }
+    sum
+}
+
 impl Assembler {
     /// Starts a shard whose history is in `epoch`. `headers` are those of its
     /// [sources](downpour_checkpoint::manifest::Manifest::sources), in ascending order, and define
@@ -104,6 +119,7 @@ impl Assembler {
             newer_than: 0,
             clock: headers.iter().map(|header| header.metadata.clock).max().unwrap_or(0),
             progress: first.metadata.progress.filter(|_| identity.shard == CLOCK_SHARD),
+            row_updates: row_updates_to_wire(inherited_row_updates(identity, &overlapping)),
             variables: defined,
             epochs: vec![v1::SnapshotEpoch { epoch: epoch.0, previous_lsn: 0 }],
             closed: first.metadata.closed.clone(),

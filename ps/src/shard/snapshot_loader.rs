@@ -144,6 +144,7 @@ impl Loader {
             return Err(Invalid::new("metadata.variables", "do not match the previous snapshot"));
         }
         self.state.progress = progress;
+        self.state.row_updates = progress::row_updates_from_wire(metadata.row_updates);
         self.state.restore_tables(tables, Lsn(metadata.newer_than))?;
         (self.stage, self.rows, self.blocks) = (Stage::Sessions, 0, 0);
         Ok(())

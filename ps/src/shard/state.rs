@@ -31,7 +31,7 @@ use downpour_core::protocol::dedup::{
     ClosedSessions, DedupRestoreError, DedupTable, DedupVerdict, SessionState,
 };
 use downpour_core::protocol::lineage::Lineage;
-use downpour_core::protocol::progress::JobProgress;
+use downpour_core::protocol::progress::{JobProgress, RowUpdates};
 use downpour_core::simd::prefetch::Prefetcher;
 use downpour_proto::tensor::{Keys, put_encoded};
 use downpour_proto::v1;
@@ -80,6 +80,8 @@ pub struct ShardState {
     clock: u64,
     /// The job's progress on shard 0.
     pub(super) progress: JobProgress,
+    /// The row gradients of all pushes to this shard.
+    pub(crate) row_updates: RowUpdates,
     /// The epoch of the shard's last rollback to a checkpoint. Sequence numbers assigned before it
     /// are invalid.
     rollback_epoch: PrimaryEpoch,
@@ -182,6 +184,7 @@ impl ShardState {
             changed: Lsn::ZERO,
             clock: 0,
             progress: JobProgress::default(),
+            row_updates: RowUpdates::default(),
             rollback_epoch: PrimaryEpoch(0),
             clock_table: ClockTable::default(),
             contributions: Contributions::default(),
@@ -364,6 +367,7 @@ impl ShardState {
             lineage: &self.lineage,
             clock: self.clock,
             progress: self.progress,
+            row_updates: self.row_updates,
             rollback_epoch: self.rollback_epoch,
             variables,
             keys,
@@ -684,6 +688,7 @@ impl ShardState {
         if push.rejection.is_none_or(|rejection| rejection.is_partial()) {
             self.clock = self.clock.max(push.clock);
             self.count_progress(push);
+            self.row_updates = self.row_updates.plus(push.row_updates());
             self.mark_steps(push);
         }
         self.dedup_table.record(push.session, push.sequence, lsn, push.rejection);

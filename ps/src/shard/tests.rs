@@ -110,6 +110,8 @@ fn memory_limit_rejects_only_new_keys_on_every_replica() {
     let repeat = ticket(push(&mut primary, counting(2, &[7])));
     assert_eq!((repeat.duplicate, repeat.rejection), (true, Some(rejection)));
     assert_eq!(primary.state().rows(), 3, "rejected keys have no rows");
+    let updates = backup.state().row_updates;
+    assert_eq!((updates.dropped, updates.total), (4, 11));
 }
 
 #[test]

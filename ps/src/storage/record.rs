@@ -11,7 +11,7 @@ use downpour_core::model::spec::Variable;
 use downpour_core::protocol::clocks::{ModeChange, Participant, Round};
 use downpour_core::protocol::dedup::{ClosedSessions, Rejection};
 use downpour_core::protocol::marks::TaskStep;
-use downpour_core::protocol::progress::StepProgress;
+use downpour_core::protocol::progress::{RowUpdates, StepProgress};
 use downpour_core::protocol::roster::{Membership, Presence};
 use downpour_proto::convert::attachment::{AttachmentChunk, parse_name};
 use downpour_proto::convert::{clock, validate};
@@ -98,12 +98,24 @@ pub struct Push {
     /// The rejection, if any. A full rejection changes only the session state. After a partial one,
     /// `updates` holds the admitted part.
     pub rejection: Option<Rejection>,
+    /// The number of row gradients that `updates` lacks because of the memory limit.
+    pub dropped_rows: u64,
     /// The updates. A variable appears in at most one of them.
     pub updates: Vec<Update>,
     /// The ranges of records that the updates come from.
     pub steps: Vec<TaskStep>,
     /// What the push adds to the job's progress. Shards other than 0 get only its round.
     pub trained: Option<StepProgress>,
+}
+
+impl Push {
+    /// Counts the row gradients that the push had before any key was rejected.
+    pub(crate) fn row_updates(&self) -> RowUpdates {
+        let changes = self.updates.iter().map(|update| &update.change);
+        let rows = changes.filter(|change| change.is_gradient() && change.rows().is_some());
+        let kept = rows.map(Change::items).sum::<usize>() as u64;
+        RowUpdates { total: kept.saturating_add(self.dropped_rows), dropped: self.dropped_rows }
+    }
 }
 
 /// The shard version that a pull returned. A client sends it with the gradients computed from that
@@ -480,6 +492,7 @@ impl From<&Push> for v1::PushRecord {
             updates: push.updates.iter().map(Into::into).collect(),
             steps: push.steps.iter().copied().map(Into::into).collect(),
             trained: push.trained.map(Into::into),
+            dropped_rows: push.dropped_rows,
         }
     }
 }
@@ -546,6 +559,7 @@ impl TryFrom<v1::PushRecord> for Push {
             clock: push.clock,
             steps: push.steps.into_iter().map(Into::into).collect(),
             trained: push.trained.map(StepProgress::try_from).transpose()?,
+            dropped_rows: push.dropped_rows,
             rejection,
             updates,
         })
@@ -598,6 +612,7 @@ mod tests {
             updates: vec![update],
             steps: Vec::new(),
             trained: None,
+            dropped_rows: 0,
         };
         let record = Record {
             lsn: Lsn::new(PrimaryEpoch(2), 1),
@@ -630,6 +645,7 @@ mod tests {
             sequence: 6,
             clock: 2,
             trained: Some(StepProgress { added: Default::default(), round: Some(3) }),
+            dropped_rows: 5,
             rejection: None,
             updates: (1..).map(VariableId).zip(contributed).map(update).collect(),
             steps: Vec::new(),
@@ -705,6 +721,7 @@ mod tests {
                 updates: resolved.collect(),
                 steps: Vec::new(),
                 trained: None,
+                dropped_rows: 0,
             };
             let body = Some(v1::record::Body::Push(push));
             let shard = v1::ShardRecords {

@@ -19,7 +19,7 @@ use downpour_core::model::storage::RowLayout;
 use downpour_core::protocol::clocks::ClockTable;
 use downpour_core::protocol::dedup::{DedupTable, SessionState};
 use downpour_core::protocol::lineage::Lineage;
-use downpour_core::protocol::progress::JobProgress;
+use downpour_core::protocol::progress::{JobProgress, RowUpdates};
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::convert;
 use downpour_proto::convert::attachment::AttachmentChunk;
@@ -294,6 +294,7 @@ pub(crate) struct MetadataSource<'a> {
     pub(crate) lineage: &'a Lineage,
     pub(crate) clock: u64,
     pub(crate) progress: JobProgress,
+    pub(crate) row_updates: RowUpdates,
     pub(crate) rollback_epoch: PrimaryEpoch,
     pub(crate) variables: Vec<v1::SnapshotVariable>,
     /// Each has either removed keys or counts.
@@ -335,6 +336,7 @@ impl Snapshots {
             lineage,
             clock,
             progress,
+            row_updates,
             rollback_epoch,
             variables,
             keys,
@@ -358,6 +360,7 @@ impl Snapshots {
                 newer_than: newer_than.0,
                 clock,
                 progress: convert::progress::to_wire(progress),
+                row_updates: convert::progress::row_updates_to_wire(row_updates),
                 variables,
                 epochs: lineage.starts().iter().map(epoch).collect(),
                 closed: Some(dedup_table.closed().into()),

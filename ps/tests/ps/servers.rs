@@ -460,6 +460,7 @@ fn records(shard: u32, variable: v1::Variable) -> v1::ShardRecords {
         }],
         steps: Vec::new(),
         trained: None,
+        dropped_rows: 0,
     };
     let record = |count: u64, body| v1::Record {
         lsn: 1 << 40 | count,

@@ -75,6 +75,7 @@ class End:
 
     best: object
     stopped_early: bool
+    rejected_keys: object
     has_best_model: bool
     is_step_void: bool
 

@@ -185,6 +185,20 @@ class Timing(TypedDict):
     sent_bytes_per_step: int
 
 
+class RejectedKeys(TypedDict):
+    """See `Loader.rejected_keys`."""
+
+    dropped_updates: int
+    share: float
+    remedy: str
+
+
+def _rejected_keys(rejected: _native.RejectedKeys) -> RejectedKeys:
+    return RejectedKeys(
+        dropped_updates=rejected.dropped_updates, share=rejected.share, remedy=rejected.remedy
+    )
+
+
 def _best_score(best: _native.BestScore) -> BestScore:
     return BestScore(
         metric=best.metric,
@@ -255,6 +269,9 @@ class Loader:
         best: After training with validation, the best score: a dictionary with the keys `metric`,
             `value`, `epoch` and `clock`. Otherwise `None`.
         stopped_early: Whether validation has stopped the job.
+        rejected_keys: `None` unless training has ended and the servers have rejected new keys for
+            lack of memory. `dropped_updates` counts the row gradients that were lost, `share` is
+            their share of all, and `remedy` says what helps. They cover the whole job.
         timing: After training, where the time went. `reading`, `waiting` (for servers and other
             workers), `computing` and `device` (waiting for a GPU) are shares from 0 to 1.
             `bottleneck` names one of them or "network", and `remedy` says what helps. On a GPU,
@@ -302,6 +319,7 @@ class Loader:
         self.schema = schema
         self.best: BestScore | None = None
         self.stopped_early = False
+        self.rejected_keys: RejectedKeys | None = None
         self.timing: Timing | None = None
 
     @property
@@ -479,6 +497,7 @@ class Loader:
                 else:
                     self.best = cast("BestScore | None", message.best)
                     self.stopped_early = message.stopped_early
+                    self.rejected_keys = cast("RejectedKeys | None", message.rejected_keys)
                     model.step.end_loop(message)
 
     def _batch(self, columns: _native.Columns, number: int, part: _dispatch.Part | None) -> Batch:
@@ -587,8 +606,8 @@ class Loader:
             timing = device_waits.added_to(end.timing)
             self._finish(end, timing)
             if leader is not None:
-                outcome = (end.has_best_model, end.is_step_void)
-                leader.send(_dispatch.End(self.best, self.stopped_early, *outcome))
+                result = (self.best, self.stopped_early, self.rejected_keys)
+                leader.send(_dispatch.End(*result, end.has_best_model, end.is_step_void))
             step.end_loop(end)
             model.network.check_if_trained()
             if timing is not None:
@@ -622,6 +641,8 @@ class Loader:
         self.best = None if end.best is None else _best_score(end.best)
         self.timing = None if timing is None else _timing(timing)
         self.stopped_early = end.has_stopped_early
+        rejected = end.rejected_keys
+        self.rejected_keys = None if rejected is None else _rejected_keys(rejected)
         is_stream = isinstance(self.source, Stream)
         if end.has_best_model:
             # The return to that model has replaced the session.

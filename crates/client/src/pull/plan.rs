@@ -36,15 +36,20 @@ enum Target {
     Rows { table: usize, start: usize, end: usize },
     /// Piece `at` of the cached tensor at index `tensor`.
     Dense { tensor: usize, at: usize },
-    /// Only the job's progress, which every response of shard 0 has.
-    Progress,
+    /// No values, but only what the shard has counted.
+    Counts,
 }
 
 impl Work {
+    /// Returns an item that reads no values from `shard`.
+    pub(crate) fn counts(shard: ShardId) -> Work {
+        Work { shard, target: Target::Counts, reply_bytes: 0 }
+    }
+
     /// Makes sure that a pull reads shard 0.
     pub(crate) fn add_progress(work: &mut Vec<Work>) {
         if work.iter().all(|item| item.shard != CLOCK_SHARD) {
-            work.push(Work { shard: CLOCK_SHARD, target: Target::Progress, reply_bytes: 0 });
+            work.push(Work::counts(CLOCK_SHARD));
         }
     }
 
@@ -57,7 +62,7 @@ impl Work {
     fn rows(&self) -> Option<(usize, Range<usize>)> {
         match self.target {
             Target::Rows { table, start, end } => Some((table, start..end)),
-            Target::Dense { .. } | Target::Progress => None,
+            Target::Dense { .. } | Target::Counts => None,
         }
     }
 
@@ -66,7 +71,7 @@ impl Work {
         let variable = |work: &Work| match work.target {
             Target::Rows { table, .. } => Some((false, table)),
             Target::Dense { tensor, .. } => Some((true, tensor)),
-            Target::Progress => None,
+            Target::Counts => None,
         };
         self.shard == other.shard && variable(self) == variable(other)
     }
@@ -116,7 +121,7 @@ pub(crate) struct Part {
 impl Part {
     /// Returns the work that reads variables.
     fn reads(&self) -> &[Work] {
-        &self.work[..self.work.partition_point(|work| work.target != Target::Progress)]
+        &self.work[..self.work.partition_point(|work| work.target != Target::Counts)]
     }
 }
 
@@ -363,7 +368,7 @@ impl Plan {
                 Target::Dense { tensor, .. } => marks.extend(dense.map(|dense| {
                     u8::from(wanted.wants_slots(dense.tensors[tensor].layout.variable))
                 })),
-                Target::Progress => {}
+                Target::Counts => {}
             }
         }
         marks
@@ -403,7 +408,7 @@ impl Plan {
                         state.receive(piece(block as usize..block as usize + 1), bytes)?;
                     }
                 }
-                Target::Progress => {}
+                Target::Counts => {}
             }
         }
         bytes.is_empty().then_some(())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::{Lsn, ShardId, VariableId};
-use downpour_core::protocol::progress::JobProgress;
+use downpour_core::protocol::progress::{JobProgress, RowUpdates};
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
@@ -27,6 +27,8 @@ pub struct PullPosition {
     pub changes: Vec<(ShardId, Lsn)>,
     /// The job's progress, if shard 0 was read. See [`crate::PullOptions::progress`].
     pub progress: JobProgress,
+    /// See [`crate::PullOptions::row_updates`].
+    pub row_updates: RowUpdates,
 }
 
 /// Receives the sequence number of each part of a push, before that is sent. Clones share them.

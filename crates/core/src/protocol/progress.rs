@@ -25,6 +25,27 @@ pub struct StepProgress {
     pub round: Option<u64>,
 }
 
+/// The row gradients that one shard or all shards have received. Unlike the other sums, every shard
+/// keeps its own (docs/internals/protocol.md 2.2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RowUpdates {
+    /// The number of gradients. A key counts once for each push that has it.
+    pub total: u64,
+    /// The number of those that were dropped, because their key was rejected for lack of memory.
+    pub dropped: u64,
+}
+
+impl RowUpdates {
+    /// Returns the sums of both. They saturate.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            total: self.total.saturating_add(other.total),
+            dropped: self.dropped.saturating_add(other.dropped),
+        }
+    }
+}
+
 impl JobProgress {
     /// Returns the sums of one step without sample weights.
     #[must_use]

@@ -23,6 +23,7 @@ pub(super) mod display;
 pub(super) mod final_save;
 mod metrics;
 pub(super) mod program;
+pub(super) mod rejected_keys;
 mod report;
 
 use final_save::FinalSave;
@@ -156,7 +157,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         .and_then(|cost| match program.kind {
             Kind::Train => Report::new(&args, &cluster, &cost, started.elapsed())?.print(format),
             Kind::Evaluate => report::print_evaluation(&cluster, format),
-            Kind::User => Ok(()),
+            Kind::User => rejected_keys::report(&cluster, format),
         }),
         None => idle(&mut cluster, &mut control, &interrupt, format),
     };

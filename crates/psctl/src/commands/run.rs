@@ -13,7 +13,7 @@ use downpour_proto::transport::tls;
 
 use super::local::final_save::FinalSave;
 use super::local::program::{Placement, Program, restart};
-use super::local::{POLL_INTERVAL, STOP_TIMEOUT, display};
+use super::local::{POLL_INTERVAL, STOP_TIMEOUT, display, rejected_keys};
 use crate::cli::Exit;
 use crate::output::Format;
 
@@ -276,6 +276,10 @@ impl Node<'_> {
         while !interrupt.is_set() {
             supervise(cluster)?;
             std::thread::sleep(POLL_INTERVAL);
+        }
+        // The other nodes keep their servers until this one is ready to stop its own.
+        if placement.node == 0 && rendezvous.outcome().is_some_and(|outcome| outcome.status == 0) {
+            rejected_keys::report(cluster, format)?;
         }
         Ok(())
     }

@@ -18,6 +18,8 @@ impl ShardState {
         sink(self.last().0);
         sink(self.clock);
         self.progress.words().into_iter().for_each(&mut *sink);
+        sink(self.row_updates.total);
+        sink(self.row_updates.dropped);
         sink(self.rollback_epoch.0);
         // The metadata is small, and its `Debug` output lists every field in a fixed order.
         let metadata = format!("{:?} {:?} {:?}", self.dedup_table, self.lineage, self.clock_table);
@@ -57,6 +59,8 @@ impl ShardState {
         sink(self.last().0);
         sink(self.clock);
         self.progress.words().into_iter().for_each(&mut sink);
+        sink(self.row_updates.total);
+        sink(self.row_updates.dropped);
         sink(self.rollback_epoch.0);
         for (session, session_state) in self.dedup_table.after(SessionId(0)) {
             let words = [

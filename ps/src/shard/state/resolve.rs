@@ -201,6 +201,7 @@ impl ShardState {
         }
         let mut rejected_keys: Option<RejectedNewKeys> = None;
         let mut refused = BTreeMap::new();
+        let mut dropped_rows = 0;
         for list in push.sorted_lists(|_| true) {
             let variable = list.variable();
             let Some(table) = self.table(variable) else { continue };
@@ -213,9 +214,14 @@ impl ShardState {
             let sum =
                 rejected_keys.get_or_insert(RejectedNewKeys { keys: 0, first: (variable, first) });
             sum.keys += rejected.len() as u64;
+            // An assignment that does not fit fails instead.
+            if list.is_gradient() {
+                dropped_rows += rejected.len() as u64;
+            }
             refused.insert(variable, rejected);
         }
         push.remove_rows(&refused);
+        push.dropped_rows = dropped_rows;
         push.rejection = rejected_keys.map(|RejectedNewKeys { first: (variable, _), .. }| {
             Rejection { reason: RejectionReason::MemoryLimit, variable }
         });

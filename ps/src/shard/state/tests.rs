@@ -56,6 +56,7 @@ fn push(state: &mut ShardState, session: u64, clock: u64, gradient: f32) -> Opti
         updates: vec![update],
         steps: Vec::new(),
         trained: None,
+        dropped_rows: 0,
     };
     let (push, _) = state.resolve(push, u64::MAX);
     let learning_rate = push.updates.first().map(|update| update.runs[0].scalars.learning_rate);
@@ -135,6 +136,7 @@ fn compressed_gradients_are_checked_and_add_up_exactly() {
             updates,
             steps: Vec::new(),
             trained: None,
+            dropped_rows: 0,
         }
     };
     for (sequence, gradient) in [(1, [1.0, 0.0]), (2, [0.0, 1.0 / 512.0])] {
@@ -189,6 +191,7 @@ fn key_of_another_shard_is_neither_read_nor_written() {
             updates,
             steps: Vec::new(),
             trained: None,
+            dropped_rows: 0,
         }
     };
     log(&mut state, Body::Push(push(1, &[own])));
@@ -281,6 +284,7 @@ fn tables_give_the_same_values_batched_or_one_by_one() {
                 updates,
                 steps: Vec::new(),
                 trained: None,
+                dropped_rows: 0,
             };
             let (push, _) = state.resolve(push, u64::MAX);
             assert_eq!(push.rejection, None);

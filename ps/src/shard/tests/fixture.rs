@@ -218,6 +218,7 @@ pub(crate) fn push_of(session: SessionId, sequence: u64, updates: Vec<Update>) -
         updates,
         steps: Vec::new(),
         trained: None,
+        dropped_rows: 0,
     }
 }
 

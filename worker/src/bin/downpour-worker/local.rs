@@ -105,6 +105,7 @@ impl Local {
         let weight = samples as f64 / report.samples.max(1) as f64;
         report.stale_steps += weight * (staleness.steps - report.stale_steps);
         report.pipeline_depth += weight * (staleness.depth - report.pipeline_depth);
+        report.rejected_keys = steps.rejected_keys().map(|rejected| serde_json::json!(rejected));
     }
 
     /// Returns true if this worker must evaluate the trained model.

@@ -207,7 +207,10 @@ fn finish_training(
         match (local, &setup.data.test) {
             (Some(local), _) => report_to_psctl(setup, local)?,
             (None, Some(test)) => {
-                let report = setup.final_report(test)?;
+                let mut report = setup.final_report(test)?;
+                if let Some(rejected) = steps.rejected_keys() {
+                    report["rejected_keys"] = serde_json::json!(rejected);
+                }
                 writeln!(std::io::stdout(), "{report}").context("cannot write to stdout")?;
             }
             (None, None) => {}

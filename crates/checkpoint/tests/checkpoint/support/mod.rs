@@ -80,6 +80,7 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
         clock_table: None,
         marks: Vec::new(),
         progress: None,
+        row_updates: None,
     };
     let sessions = (5..305).map(|session| v1::SnapshotSession {
         session,

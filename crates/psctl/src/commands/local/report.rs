@@ -50,6 +50,8 @@ pub(super) struct Report {
     validation: Option<Validation>,
     /// The checkpoint with the final model. `None` if the model was discarded with the cluster.
     saved: Option<Checkpoint>,
+    /// What the job has lost because the servers had no memory for new keys. `None` if nothing.
+    rejected_keys: Option<Value>,
     /// The distinct warnings of the workers and of the evaluation.
     warnings: Vec<String>,
     /// The whole evaluation report, with every label and what each metric covers.
@@ -85,6 +87,8 @@ impl Report {
             per_sample(workers.iter().map(|worker| worker.samples as f64 * value(worker)).sum())
         };
         let dataset = args.dataset.as_deref().or(finished.dataset.as_deref());
+        // Each worker has read the counts of the whole job, which only grow.
+        let rejected_keys = workers.iter().filter_map(|worker| worker.rejected_keys.clone());
         let mut report = Self {
             dataset: dataset.unwrap_or("unnamed").into(),
             model: finished.model.clone(),
@@ -103,6 +107,7 @@ impl Report {
             validations: validations(&files, args.workers),
             validation: None,
             saved: None,
+            rejected_keys: rejected_keys.max_by_key(|keys| keys["dropped_updates"].as_u64()),
             warnings: workers.iter().flat_map(|worker| worker.warnings.clone()).collect(),
             evaluation,
         };
