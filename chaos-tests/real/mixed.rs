@@ -28,6 +28,19 @@ fn short_run_of_mixed_faults_loses_nothing() -> Result<()> {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+#[ignore = "slow"]
+fn mixed_faults_with_rows_on_bad_disks_lose_nothing() -> Result<()> {
+    // With this seed, the first two faults make reads fail and fill a disk.
+    let options = Options { duration: Duration::from_secs(60), seed: 2060, ..Options::default() };
+    let report = run(Scenario::MixedDisks, &options)?;
+    ensure!(report.passed() && report.checkpoints > 0, "{report:?}");
+    let noticed = report.disks.as_ref().and_then(|disks| disks.noticed.get("corrupt_rows"));
+    ensure!(noticed > Some(&0), "{report:?}");
+    Ok(())
+}
+
+#[test]
 #[ignore = "slow"]
 fn mixed_faults_with_expiring_certificates_lose_nothing() -> Result<()> {
     let report = run_with_tls("--seconds 70 --seed 3")?;

@@ -23,6 +23,9 @@ use downpour_probe::{Probe, Tally};
 const COORDINATORS: usize = 3;
 /// Coordinator arguments that compact the log often enough for a run to include Raft snapshots.
 const SNAPSHOTS: [&str; 2] = ["--compact-entries", "64"];
+/// The `--disk-cache-bytes` and `--disk-limit` of the servers, in turn. The rows of a scenario
+/// exceed each cache, and the one limit that is not 0.
+const SERVER_DISKS: [(u64, u64); 3] = [(512 << 10, 0), (2 << 20, 4 << 20), (5 << 20, 0)];
 
 /// Timeout for anything that a test waits for.
 pub const DEADLINE: Duration = Duration::from_secs(60);
@@ -40,6 +43,8 @@ pub struct Setup {
     pub proxied: bool,
     /// Whether each coordinator gets a small disk that can be filled. Requires permission to mount.
     pub small_disks: bool,
+    /// Whether the servers keep most rows on disk, with tiny caches of different sizes.
+    pub server_disks: bool,
     /// Extra command-line arguments for the coordinators.
     pub coordinator_args: Vec<String>,
     /// Extra command-line arguments for the servers.
@@ -146,6 +151,15 @@ impl TestCluster {
         for index in (0..COORDINATORS).filter(|_| setup.small_disks) {
             cluster.disks.push(SmallDisk::mount(&cluster.data_dir(index))?);
         }
+        for index in (0..setup.servers).filter(|_| setup.server_disks) {
+            let (cache_bytes, limit) = SERVER_DISKS[index % SERVER_DISKS.len()];
+            let args = [
+                format!("--disk={}", cluster.disk_dir(index).display()),
+                format!("--disk-cache-bytes={cache_bytes}"),
+                format!("--disk-limit={limit}"),
+            ];
+            cluster.processes.servers[index].add_args(args.map(Into::into));
+        }
         let servers = setup.servers - setup.servers_later;
         cluster.processes.start_some(servers, options.ready_timeout)?;
         Ok(cluster)
@@ -157,6 +171,11 @@ impl TestCluster {
         let name = self.processes.coordinators[coordinator].name();
         let number = name.rsplit('-').next().unwrap_or(name);
         self.dir.path().join("coordinators").join(number)
+    }
+
+    /// Returns the `--disk` directory of a server.
+    pub(crate) fn disk_dir(&self, server: usize) -> PathBuf {
+        self.dir.path().join("disks").join(self.processes.servers[server].name())
     }
 
     /// Runs `change` while `probe` pushes, and continues until some more pushes are acknowledged.

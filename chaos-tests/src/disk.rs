@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -117,6 +118,37 @@ pub fn damage(directory: &Path, draw: u64) -> Result<PathBuf> {
     file.write_all(&[bytes[at] ^ 0x40])?;
     file.sync_all()?;
     Ok(path)
+}
+
+/// Damages the rows that the server with process id `pid` has on disk. `draw` decides whether bits
+/// flip or the file is cut off, which makes reads fail. Files under `spared` stay as they are.
+///
+/// # Errors
+/// Fails if the process has no scratch file, or the file is not writable.
+pub(crate) fn damage_rows(pid: u32, spared: &Path, draw: u64) -> Result<()> {
+    /// Less than a row of the probe's bulk table, so that every such row is hit.
+    const FLIP_INTERVAL_BYTES: usize = 236;
+    let path = scratch_file(pid, spared)?;
+    let file = OpenOptions::new().write(true).open(&path).context("open the scratch file")?;
+    if draw.is_multiple_of(2) {
+        return file.set_len(0).context("truncate the scratch file");
+    }
+    let mut bytes = fs::read(&path).context("read the scratch file")?;
+    bytes.iter_mut().skip(2).step_by(FLIP_INTERVAL_BYTES).for_each(|byte| *byte ^= 0x40);
+    file.write_all_at(&bytes, 0).context("write the scratch file")?;
+    Ok(file.sync_data()?)
+}
+
+/// Returns the path under /proc of the file without a name that a process has open. A checkpoint
+/// file under `spared` may have lost its name too.
+fn scratch_file(pid: u32, spared: &Path) -> Result<PathBuf> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).context("list the open files")?;
+    let is_scratch = |path: &PathBuf| {
+        fs::metadata(path).is_ok_and(|file| file.is_file() && file.nlink() == 0)
+            && fs::read_link(path).is_ok_and(|target| !target.starts_with(spared))
+    };
+    let mut paths = descriptors.flatten().map(|descriptor| descriptor.path());
+    paths.find(is_scratch).with_context(|| format!("process {pid} has no scratch file"))
 }
 
 #[cfg(test)]

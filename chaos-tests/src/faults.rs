@@ -30,6 +30,8 @@ pub enum Scenario {
     DiskFull,
     /// Inject all of the above, and replace coordinators.
     Mixed,
+    /// Like `mixed`, with most rows on the servers' disks, which get damaged and fill up.
+    MixedDisks,
     /// Add two servers and remove them again, without faults.
     Scale,
     /// Put 60% of the load on 8 of 64 shards, all on one of four servers, without faults.
@@ -74,6 +76,11 @@ pub enum Kind {
     /// Adds a coordinator and, once it is a voter, permanently removes another one, possibly the
     /// leader. Half of the time, the leader crashes while the new coordinator is a learner.
     ReplaceCoordinator,
+    /// Flips bits in the rows on a server's disk, or cuts them off so that reads fail. Once all
+    /// replicas are rebuilt, the server restarts, which discards the damage that it has not read.
+    CorruptRows,
+    /// Restarts a server on a disk that fills up before the server has its replicas back.
+    ServerDiskFull,
 }
 
 impl Kind {
@@ -96,6 +103,8 @@ impl Kind {
             Kind::DiskFull => "disk_full",
             Kind::CorruptFile => "corrupt_file",
             Kind::ReplaceCoordinator => "replace_coordinator",
+            Kind::CorruptRows => "corrupt_rows",
+            Kind::ServerDiskFull => "server_disk_full",
         }
     }
 
@@ -109,7 +118,15 @@ impl Kind {
                 | Kind::PauseServerLong
                 | Kind::PartitionServer
                 | Kind::PartitionServerOneWay
+                | Kind::CorruptRows
+                | Kind::ServerDiskFull
         )
+    }
+
+    /// Returns true if the fault requires permission to mount.
+    #[must_use]
+    pub fn needs_mount(self) -> bool {
+        matches!(self, Kind::DiskFull | Kind::ServerDiskFull)
     }
 
     /// Returns true if the fault takes a coordinator down. Such a fault must wait until all
@@ -133,17 +150,41 @@ impl Kind {
     fn duration_range_ms(self) -> (u64, u64) {
         match self {
             Kind::PauseServer => (100, 700),
-            Kind::KillServer | Kind::PauseServerLong => (2_500, 4_000),
+            Kind::KillServer | Kind::PauseServerLong | Kind::ServerDiskFull => (2_500, 4_000),
             Kind::PartitionServer | Kind::PartitionServerOneWay => (2_500, 5_000),
             Kind::KillLeader | Kind::KillCoordinator => (500, 3_000),
             Kind::PauseLeader | Kind::PartitionCoordinator => (1_500, 4_000),
             Kind::Delay | Kind::Loss => (1_000, 4_000),
             Kind::Reset => (0, 0),
-            Kind::DiskFull | Kind::CorruptFile => (1_000, 2_000),
+            Kind::DiskFull | Kind::CorruptFile | Kind::CorruptRows => (1_000, 2_000),
             Kind::ReplaceCoordinator => (500, 3_000),
         }
     }
 }
+
+/// The faults that require servers with rows on disk.
+pub(crate) const SERVER_DISK_KINDS: [Kind; 2] = [Kind::CorruptRows, Kind::ServerDiskFull];
+
+/// Every kind of fault, with [`SERVER_DISK_KINDS`] at the end.
+static ALL_KINDS: [Kind; 17] = [
+    Kind::KillServer,
+    Kind::PauseServer,
+    Kind::PauseServerLong,
+    Kind::PartitionServer,
+    Kind::PartitionServerOneWay,
+    Kind::KillLeader,
+    Kind::KillCoordinator,
+    Kind::PauseLeader,
+    Kind::PartitionCoordinator,
+    Kind::Delay,
+    Kind::Loss,
+    Kind::Reset,
+    Kind::DiskFull,
+    Kind::CorruptFile,
+    Kind::ReplaceCoordinator,
+    Kind::CorruptRows,
+    Kind::ServerDiskFull,
+];
 
 impl Scenario {
     /// Returns the scenario's fault kinds. Listing a kind several times makes it more frequent.
@@ -163,24 +204,15 @@ impl Scenario {
             Scenario::Pause => &[Kind::PauseServer, Kind::PauseServerLong, Kind::PauseLeader],
             Scenario::DiskFull => &[Kind::DiskFull, Kind::CorruptFile],
             Scenario::Scale | Scenario::Hot | Scenario::Workers => &[],
-            Scenario::Mixed => &[
-                Kind::KillServer,
-                Kind::PauseServer,
-                Kind::PauseServerLong,
-                Kind::PartitionServer,
-                Kind::PartitionServerOneWay,
-                Kind::KillLeader,
-                Kind::KillCoordinator,
-                Kind::PauseLeader,
-                Kind::PartitionCoordinator,
-                Kind::Delay,
-                Kind::Loss,
-                Kind::Reset,
-                Kind::DiskFull,
-                Kind::CorruptFile,
-                Kind::ReplaceCoordinator,
-            ],
+            Scenario::Mixed => &ALL_KINDS[..ALL_KINDS.len() - SERVER_DISK_KINDS.len()],
+            Scenario::MixedDisks => &ALL_KINDS,
         }
+    }
+
+    /// Returns true if the scenario mixes all kinds of faults, and takes checkpoints meanwhile.
+    #[must_use]
+    pub fn is_mixed(self) -> bool {
+        matches!(self, Scenario::Mixed | Scenario::MixedDisks)
     }
 
     /// Returns true if the scenario includes any of `kinds`.
@@ -293,6 +325,13 @@ mod tests {
         assert!(counts.values().all(|&count| count >= 10), "{counts:?}");
         let gaps: Duration = faults.iter().map(|fault| fault.after).sum();
         assert!(faults.len() >= 120 && gaps < Duration::from_secs(300), "{gaps:?}");
+    }
+
+    #[test]
+    fn only_mixed_disks_has_faults_of_server_disks() {
+        assert!(!Scenario::Mixed.has(&SERVER_DISK_KINDS));
+        let deck = [Scenario::Mixed.deck(), &SERVER_DISK_KINDS].concat();
+        assert_eq!(Scenario::MixedDisks.deck(), deck);
     }
 
     #[test]

@@ -24,6 +24,7 @@ use downpour_probe::{Probe, Tally};
 const POLL: Duration = Duration::from_millis(10);
 /// Number of pushes sent by a worker that joins while there is no leader.
 const NEWCOMER_PUSHES: u64 = 20;
+const DISK_ERRORS: &str = "downpour_ps_disk_errors_total";
 
 /// The target of a fault, by process index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +42,7 @@ struct ActiveFault {
     change: Change,
 }
 
-/// Progress of a coordinator membership change.
+/// What a fault has changed so far, as far as reverting it needs to know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     /// No change has started.
@@ -50,6 +51,8 @@ enum Change {
     Adding(u64),
     /// The victim has been removed from the group.
     Removed,
+    /// The victim's disk has a fault. The server had counted this many errors before.
+    DiskErrors(u64),
 }
 
 /// Injects faults into a [`TestCluster`] and reverts them.
@@ -63,6 +66,10 @@ pub struct Injector<'a> {
     newcomers: Vec<tokio::task::JoinHandle<Result<Tally>>>,
     /// Whether the coordinator group has changed since it was bootstrapped.
     replaced: bool,
+    /// The full disk of a server, while that fault is active.
+    full_disk: Option<disk::SmallDisk>,
+    /// Number of faults of a server's disk that the server has noticed, by kind.
+    pub noticed: BTreeMap<&'static str, u64>,
     /// Number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// Number of faults that coincided with a failover, a catch-up or a checkpoint.
@@ -87,6 +94,8 @@ impl<'a> Injector<'a> {
             active: Vec::new(),
             newcomers: Vec::new(),
             replaced: false,
+            full_disk: None,
+            noticed: BTreeMap::new(),
             faults: BTreeMap::new(),
             during: Overlaps::default(),
         }
@@ -241,7 +250,9 @@ impl<'a> Injector<'a> {
         let victim = self.victim(&fault)?;
         let now = Instant::now();
         match fault.kind {
-            Kind::KillServer => self.acks.outage(Outage::Reset, now),
+            Kind::KillServer | Kind::ServerDiskFull => self.acks.outage(Outage::Reset, now),
+            // The server stays responsive, and pushes stall only once it reads a damaged row.
+            Kind::CorruptRows => {}
             kind if kind.can_lose_replica() => self.acks.outage(Outage::Unresponsive, now),
             _ => {}
         }
@@ -328,6 +339,24 @@ impl<'a> Injector<'a> {
                 }
                 return Ok(Change::Adding(joins));
             }
+            Kind::CorruptRows => {
+                let pid = self.process(victim)?.pid().context("the server is not running")?;
+                let errors = self.disk_errors(victim)?;
+                // The low bits of the draw have chosen the server.
+                disk::damage_rows(pid, &self.cluster.checkpoints(), fault.victim >> 32)?;
+                return Ok(Change::DiskErrors(errors));
+            }
+            Kind::ServerDiskFull => {
+                let Victim::Server(index) = victim else { bail!("only servers have rows") };
+                // A running server reuses the space of its file, so it would rarely notice.
+                self.process(victim)?.kill()?;
+                let disk = disk::SmallDisk::mount(&self.cluster.disk_dir(index))?;
+                self.process(victim)?.start()?;
+                self.process(victim)?.wait_ready(DEADLINE)?;
+                disk.fill()?;
+                self.full_disk = Some(disk);
+                return Ok(Change::DiskErrors(0));
+            }
         }
         Ok(Change::None)
     }
@@ -403,9 +432,50 @@ impl<'a> Injector<'a> {
                     _ => self.cluster.forget_coordinator(index),
                 }
             }
+            Kind::CorruptRows => {
+                if !self.is_rebuilt(active)? {
+                    return Ok(false);
+                }
+                self.count_if_noticed(active)?;
+                // Damage that is found later could meet the loss of the other replica.
+                self.process(victim)?.kill()?;
+                self.process(victim)?.start()?;
+            }
+            Kind::ServerDiskFull => {
+                if !self.is_rebuilt(active)? {
+                    return Ok(false);
+                }
+                self.count_if_noticed(active)?;
+                // The server keeps its open file after the unmount, until it restarts.
+                self.full_disk.take().context("no disk is full")?.free()?;
+            }
         }
         self.log(&format!("reverted {} {name}", active.fault.kind.name()));
         Ok(true)
+    }
+
+    /// Returns true if all in-sync sets are full, although the fault is still active.
+    fn is_rebuilt(&self, active: &ActiveFault) -> Result<bool> {
+        let observed = self.monitor.observed();
+        ensure!(
+            Instant::now() < active.until + DEADLINE,
+            "{} shards are still under-replicated after the fault {}",
+            observed.under_replicated,
+            active.fault.kind.name()
+        );
+        let is_recent = observed.requested_at.is_some_and(|at| at > active.until);
+        Ok(is_recent && observed.under_replicated == 0)
+    }
+
+    fn count_if_noticed(&mut self, active: &ActiveFault) -> Result<()> {
+        let Change::DiskErrors(before) = active.change else { return Ok(()) };
+        let has_noticed = self.disk_errors(active.victim)? > before;
+        *self.noticed.entry(active.fault.kind.name()).or_default() += u64::from(has_noticed);
+        Ok(())
+    }
+
+    fn disk_errors(&mut self, victim: Victim) -> Result<u64> {
+        Ok(self.process(victim)?.metric(DISK_ERRORS).unwrap_or(0.0) as u64)
     }
 
     /// Returns true if the added member `id` has become a voter.

@@ -26,20 +26,22 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Exits with 0 if no push was lost or applied twice, no primary epoch decreased, at most 1% of the
 /// pushes have an unknown outcome and, in a release build, the performance targets were met. Some
 /// scenarios check more. kill-coordinator and scale: no client saw an error. mixed, from 600
-/// seconds on: enough events occurred. hot: the load was spread. workers: every sample was trained,
-/// only in-flight samples were retrained, and model quality is unchanged. Exits with 1 if a check
-/// fails or the cluster does not recover in time. Failed checks are printed to stderr.
+/// seconds on: enough events occurred. mixed-disks: also, rows were on disk and servers noticed the
+/// faults there. hot: the load was spread. workers: every sample was trained, only in-flight
+/// samples were retrained, and model quality is unchanged. Exits with 1 if a check fails or the
+/// cluster does not recover in time. Failed checks are printed to stderr.
 #[derive(Parser)]
 #[command(after_help = "\
 Examples:
   downpour-chaos --scenario kill-coordinator --seconds 120 -o json
   downpour-chaos --scenario mixed --seconds 600 --seed 7
+  downpour-chaos --scenario mixed-disks --seconds 600
   downpour-chaos --tls --seconds 600
   downpour-chaos --scenario scale --faults mixed --mib 256 --seconds 300 -o json
   downpour-chaos --scenario hot -o json            8 of 64 shards, on one of 4 servers, get 60% of the rows
   downpour-chaos --scenario workers -o json        3 of 6 workers are killed mid-epoch, and 2 join
-The same seed produces the same faults in the same order. Progress is printed to stderr. The disk-full fault is skipped
-without permission to mount. Logs are kept if the run fails.")]
+The same seed produces the same faults in the same order. Progress is printed to stderr. Faults that fill a disk are
+skipped without permission to mount. Logs are kept if the run fails.")]
 struct Args {
     /// Scenario to run
     #[arg(long, value_enum, default_value = "mixed")]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::faults::{Kind, Scenario};
+use crate::faults::{Kind, SERVER_DISK_KINDS, Scenario};
 use crate::monitor::Observations;
 use crate::scenario::Options;
 use downpour_probe::Tally;
@@ -66,6 +66,18 @@ pub struct Report {
     /// Results of the `hot` scenario.
     #[serde(flatten, skip_serializing_if = "Option::is_none")]
     pub hot: Option<HotReport>,
+    /// Results of the `mixed-disks` scenario.
+    #[serde(flatten, skip_serializing_if = "Option::is_none")]
+    pub disks: Option<DiskReport>,
+}
+
+/// Results of the `mixed-disks` scenario, which show that it has exercised the disks.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct DiskReport {
+    /// Number of rows on all servers' disks at the end.
+    pub cold_rows: u64,
+    /// Number of faults of a server's disk after which that server counted an error, by kind.
+    pub noticed: BTreeMap<&'static str, u64>,
 }
 
 /// Results of the `hot` scenario, in which the busiest shards start on one server.
@@ -257,6 +269,7 @@ impl Report {
             client_errors: tally.client_errors,
             scale: None,
             hot: None,
+            disks: None,
         }
     }
 
@@ -303,6 +316,16 @@ impl Report {
             ];
             violations.extend(below_limit(&min));
         }
+        if let Some(disks) = &self.disks {
+            violations.extend(below_limit(&[("rows on disk", disks.cold_rows, 1)]));
+            // A single fault may hit a server that has no replicas.
+            for kind in SERVER_DISK_KINDS.map(Kind::name) {
+                let injected = self.faults.get(kind).copied().unwrap_or(0);
+                let noticed = disks.noticed.get(kind).copied().unwrap_or(0);
+                let what = format!("{kind} faults that a server noticed");
+                violations.extend(below_limit(&[(what.as_str(), noticed, injected / 4)]));
+            }
+        }
         if self.hot.is_some_and(|hot| !hot.is_spread()) {
             violations.push(
                 "rebalancing did not spread the load of the hot shards within the targets".into(),
@@ -331,22 +354,22 @@ impl Report {
             max.push(("longest gap between acknowledgments (ms)", self.longest_ack_gap_ms, 250));
         }
         let mut slow: Vec<String> = above_limit(&max).collect();
-        if self.is_long() {
+        if self.is_long() && self.disks.is_none() {
             slow.extend(below_limit(&[("acknowledged pushes", self.pushes_acked, 1_000_000)]));
         }
         slow
     }
 
     fn is_long(&self) -> bool {
-        self.scenario == Scenario::Mixed && self.duration >= LONG_RUN
+        self.scenario.is_mixed() && self.duration >= LONG_RUN
     }
 
     /// Returns the count of the least frequent fault kind.
     fn rarest_fault(&self) -> u64 {
         let count = |kind: &Kind| self.faults.get(kind.name()).copied();
-        // The disk-full fault is absent without permission to mount.
+        // Some faults are absent without permission to mount.
         let kinds = self.scenario.deck().iter();
-        let kinds = kinds.filter(|kind| **kind != Kind::DiskFull || count(kind).is_some());
+        let kinds = kinds.filter(|kind| !kind.needs_mount() || count(kind).is_some());
         kinds.map(|kind| count(kind).unwrap_or(0)).min().unwrap_or(0)
     }
 
@@ -436,6 +459,18 @@ mod tests {
         assert_eq!(long.violations(), violations);
         long.duration = Duration::from_secs(60);
         assert_eq!((long.violations(), long.missed_targets()), (Vec::new(), Vec::new()));
+    }
+
+    #[test]
+    fn run_that_does_not_exercise_the_disks_fails() {
+        let mut report = report(Scenario::MixedDisks, 60, &Tally::default());
+        report.faults.insert(Kind::CorruptRows.name(), 4);
+        report.disks = Some(DiskReport::default());
+        let violations = [
+            "rows on disk: 0, expected at least 1",
+            "corrupt_rows faults that a server noticed: 0, expected at least 1",
+        ];
+        assert_eq!(report.violations(), violations);
     }
 
     #[test]

@@ -14,11 +14,11 @@ use tokio::task::JoinHandle;
 use crate::checkpoints::ScheduledCheckpoints;
 use crate::cluster::{Setup, TestCluster};
 use crate::disk;
-use crate::faults::{Fault, Kind, Scenario, Schedule};
+use crate::faults::{Fault, Kind, SERVER_DISK_KINDS, Scenario, Schedule};
 use crate::hot;
 use crate::inject::Injector;
 use crate::monitor::Monitor;
-use crate::report::Report;
+use crate::report::{DiskReport, Report};
 use crate::rotation::Rotation;
 use crate::scale;
 use downpour_probe::acks::Acks;
@@ -28,6 +28,10 @@ use downpour_probe::{Probe, Tally, job};
 const SERVERS: usize = 3;
 const SHARDS: u32 = 24;
 const REPLICAS: u32 = 2;
+/// The rows of the bulk table, and how many of them a push updates.
+const BULK_ROWS: (u64, u64) = (256, 4);
+/// The same for servers with disks: 12 MiB, or eight segments of the disk for each shard.
+const BULK_ROWS_ON_DISK: (u64, u64) = (49_152, 16);
 
 /// Options of a scenario run.
 #[derive(Clone, Debug)]
@@ -96,7 +100,9 @@ pub fn run(scenario: Scenario, options: &Options) -> Result<Report> {
 pub(crate) fn setup_for(scenario: Scenario, options: &Options) -> Setup {
     let may_mount = disk::may_mount();
     if scenario.has(&[Kind::DiskFull]) && !may_mount {
-        eprintln!("skipping the disk_full fault: it needs permission to mount (run as root)");
+        eprintln!(
+            "skipping the faults that fill a disk: they need permission to mount (run as root)"
+        );
     }
     let network = [
         Kind::PartitionServer,
@@ -107,6 +113,7 @@ pub(crate) fn setup_for(scenario: Scenario, options: &Options) -> Setup {
     Setup {
         proxied: scenario.has(&network),
         small_disks: scenario.has(&[Kind::DiskFull]) && may_mount,
+        server_disks: scenario.has(&SERVER_DISK_KINDS),
         interrupt: options.interrupt.clone(),
         tls: options.tls,
         ..Setup::default()
@@ -120,7 +127,7 @@ pub(crate) fn schedule(
     seed: u64,
 ) -> impl Iterator<Item = Fault> + use<> {
     let no_disk = cluster.disks.is_empty();
-    Schedule::new(scenario, seed).filter(move |fault| !(no_disk && fault.kind == Kind::DiskFull))
+    Schedule::new(scenario, seed).filter(move |fault| !(no_disk && fault.kind.needs_mount()))
 }
 
 fn run_with_faults(
@@ -131,13 +138,16 @@ fn run_with_faults(
     let main = job("probe", SHARDS, REPLICAS);
     let acks = Arc::new(Acks::default());
     let stop = Arc::new(AtomicBool::new(false));
+    let has_disks = scenario.has(&SERVER_DISK_KINDS);
+    let (rows, push_rows) = if has_disks { BULK_ROWS_ON_DISK } else { BULK_ROWS };
     // The counters are too narrow to be compressed.
-    let bulk = Arc::new(cluster.runtime.block_on(crate::scale::fill(cluster, &main, 256, 4))?);
+    let bulk = Arc::new(cluster.runtime.block_on(scale::fill(cluster, &main, rows, push_rows))?);
     let mut clients = Vec::new();
     for index in 0..options.clients {
         clients.push(start_client(cluster, &main, index, &bulk, &acks, &stop)?);
     }
-    let saved = (scenario == Scenario::Mixed)
+    let saved = scenario
+        .is_mixed()
         .then(|| ScheduledCheckpoints::schedule(cluster, &main.name))
         .transpose()?;
     let monitor = {
@@ -149,6 +159,7 @@ fn run_with_faults(
     let end = Instant::now() + options.duration;
     injector.run(schedule, |moment| moment >= end)?;
     let faults = std::mem::take(&mut injector.faults);
+    let noticed = std::mem::take(&mut injector.noticed);
     let during = injector.during;
     let mut tally = injector.newcomers()?;
 
@@ -158,7 +169,11 @@ fn run_with_faults(
     tally = tally.merge(&counted);
     let checkpoints = saved.map_or(Ok(0), |saved| saved.verify(cluster))?;
     let rotations = cluster.rotation.take().map_or(Ok(0), Rotation::stop)?;
-    Ok(Report { during, checkpoints, rotations, ..Report::of(scenario, options, faults, &tally) }
+    let servers = cluster.processes.servers.iter();
+    let cold_rows: f64 = servers.filter_map(|server| server.metric("downpour_ps_cold_rows")).sum();
+    let disks = has_disks.then_some(DiskReport { cold_rows: cold_rows as u64, noticed });
+    let report = Report::of(scenario, options, faults, &tally);
+    Ok(Report { during, checkpoints, rotations, disks, ..report }
         .with_observations(&monitor.observed())
         .with_recovery_times(&acks)
         .with_logs(&logs(cluster)?))

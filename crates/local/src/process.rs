@@ -160,6 +160,11 @@ impl Process {
         self.child.is_some()
     }
 
+    /// Appends command-line arguments, which apply from the next start.
+    pub fn add_args(&mut self, args: impl IntoIterator<Item = OsString>) {
+        self.program.args.extend(args);
+    }
+
     /// Starts or restarts the process. Does nothing if it is running.
     pub fn start(&mut self) -> Result<(), Error> {
         if self.poll()?.is_none() && self.is_running() {
