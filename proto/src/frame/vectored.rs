@@ -398,6 +398,7 @@ impl Gather for v1::ReplicateRequest {
         out.optional(1, self.source.as_ref());
         out.uint(2, self.incarnation);
         self.shards.iter().for_each(|shard| out.message(3, shard));
+        self.cold_rows.iter().for_each(|rows| out.small(4, rows));
     }
 }
 
@@ -667,7 +668,8 @@ mod tests {
             let shard = v1::ShardRecords { job: clock, shard: 3, epoch: lsn, commit_lsn: lsn, records, check };
             let source = Some(v1::ServerRef { node: 1, incarnation: clock });
             let shards = vec![shard, v1::ShardRecords::default()];
-            assert_same_encoding(&v1::ReplicateRequest { source, incarnation: lsn, shards })?;
+            let cold_rows = vec![v1::ColdRows { job: clock, shard: 3, variable: 1, keys: vec![7; 8].into() }];
+            assert_same_encoding(&v1::ReplicateRequest { source, incarnation: lsn, shards, cold_rows })?;
             let ack = v1::ShardAck { job: 1, shard: 2, epoch: clock, last_lsn: lsn, not_ready: rejected, diverged: !rejected };
             assert_same_encoding(&v1::ReplicateResponse { shards: vec![ack; 2], headroom: rejected.then_some(lsn) })?;
         }

@@ -52,7 +52,8 @@ pub(crate) const PULL: Lists =
     Lists { parts: 3, items: &[list(3, &[]), list(4, &[])], others: &[] };
 pub(crate) const PUSH: Lists = Lists { parts: 7, items: &[list(4, &[])], others: &[list(9, &[])] };
 /// Records, including push updates with their scalars, per-variable modes and end-of-round steps.
-pub(crate) const REPLICATE: Lists = Lists { parts: 3, items: &[list(5, RECORD)], others: &[] };
+pub(crate) const REPLICATE: Lists =
+    Lists { parts: 3, items: &[list(5, RECORD)], others: &[list(4, &[])] };
 const RECORD: &[List] = &[
     list(3, &[list(5, &[list(3, &[])]), list(6, &[])]),
     list(4, &[]),

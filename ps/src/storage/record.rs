@@ -741,6 +741,7 @@ mod tests {
                 source: Some(v1::ServerRef { node: u32::MAX, incarnation: max }),
                 incarnation: max,
                 shards: vec![shard],
+                cold_rows: Vec::new(),
             };
             let bound = part.encoded_len() + part.updates.len() * RESOLVED_BYTES + ENVELOPE_BYTES;
             assert!(message.encoded_len() <= bound, "{} > {bound}", message.encoded_len());

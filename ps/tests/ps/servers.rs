@@ -421,8 +421,12 @@ async fn replicate(
     let shards = (0..SHARDS)
         .map(|shard| v1::ShardRecords { check, ..records(shard, variable.clone()) })
         .collect();
-    let request =
-        v1::ReplicateRequest { source: Some(primary), incarnation: backup.incarnation, shards };
+    let request = v1::ReplicateRequest {
+        source: Some(primary),
+        incarnation: backup.incarnation,
+        shards,
+        cold_rows: Vec::new(),
+    };
     let hello = Hello { session: SERVER | 9, lane: 0 };
     let mut connection = Connection::open(&address, hello).await.expect("connected");
     connection.send(Kind::Replicate, 7, &request);

@@ -258,6 +258,7 @@ impl ReplicationStream {
             source: Some(host.me.into()),
             incarnation: self.peer.incarnation.0,
             shards,
+            cold_rows: Vec::new(),
         }
     }
 

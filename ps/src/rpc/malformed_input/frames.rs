@@ -134,6 +134,7 @@ fn some_replication() -> v1::ReplicateRequest {
         source: Some(server(2).into()),
         incarnation,
         shards: vec![some_records()],
+        cold_rows: Vec::new(),
     }
 }
 
