@@ -1,6 +1,7 @@
 //! Converts between wire and domain types. This is where untrusted input becomes trusted.
 
 pub mod attachment;
+mod capacity;
 mod checkpoints;
 pub mod clock;
 pub mod delta;

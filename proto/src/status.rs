@@ -16,7 +16,7 @@ mod worker;
 pub use cluster::{Cluster, Problem};
 pub use coordinator::Coordinator;
 pub use job::{DataProgress, Job, Variable};
-pub use node::{Load, Node};
+pub use node::{Disk, Load, Node};
 pub use shard::{Health, ReplicaMove, Rollback, Shard, Staleness};
 pub use stream::Stream;
 pub use validation::{BestScore, Checkpoint, Validation};

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::cluster::capacity::Headroom;
 use downpour_core::cluster::placement::replacement;
 use downpour_core::cluster::rebalance::{
     self, Change, Options, Plan, Server, Shard, Step, Traffic,
@@ -170,6 +171,7 @@ fn planner_input(
     more: u32,
 ) -> (Vec<Server>, Vec<Shard>) {
     let headroom = ClusterHeadroom::new(cluster, liveness);
+    let typical = headroom.total_size();
     let nodes = cluster.nodes.values().map(|node| &node.view).filter(|view| view.alive);
     let mut servers: Vec<Server> = nodes
         .map(|view| {
@@ -181,7 +183,7 @@ fn planner_input(
                 slow: view.slow && view.admission != Admission::Draining,
                 draining: view.is_evacuated(),
                 cores: load.cores,
-                capacity: capacity(&load),
+                capacity: capacity(&load, typical),
                 headroom: headroom.of(view.server),
             }
         })
@@ -204,7 +206,7 @@ fn planner_input(
             shard,
             primary: after_moves(&route.primary?),
             replicas: replica_set,
-            bytes: report.replica_bytes,
+            size: report.into(),
             pulls: Traffic { rows: report.pull_rows_per_s, bytes: report.pull_bytes_per_s },
             pushes: Traffic { rows: report.rows_per_s, bytes: report.log_bytes_per_s },
             settled: wanted && is_settled(cluster, route, replicas),
@@ -221,7 +223,7 @@ fn hypothetical_servers(cluster: &Cluster, servers: &[Server], more: u32) -> Vec
     let server = |number| {
         let server = ServerRef { node: NodeId(number), incarnation: Incarnation(0) };
         let template = newest.clone()?;
-        let free = rebalance::Headroom((template.capacity > 0).then_some(template.capacity));
+        let free = Headroom::whole((template.capacity > 0).then_some(template.capacity));
         Some(Server {
             server,
             open: true,

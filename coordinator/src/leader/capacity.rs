@@ -1,12 +1,12 @@
 //! Estimates from load reports whether a server has capacity for another replica.
 //!
-//! A server's capacity is its `--capacity-bytes`, or is derived from its memory limit. The estimate
-//! is not replicated. A shard without a report counts as empty, and a server that reported no limit
-//! is unlimited.
+//! A server's capacity is its `--capacity-bytes`, or is derived from its limits on memory and disk.
+//! The estimate is not replicated. A shard without a report counts as empty, and a server that
+//! reported no limit is unlimited.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use downpour_core::cluster::rebalance::Headroom;
+use downpour_core::cluster::capacity::{Headroom, ReplicaSize, Space};
 use downpour_core::id::{JobId, ServerRef, ShardId};
 use downpour_proto::v1;
 
@@ -16,20 +16,46 @@ use crate::state::Cluster;
 /// Fraction of a server's memory limit up to which replicas are assigned to it.
 const MEMORY_FILL_RATIO: f64 = 0.9;
 
-/// Returns a server's capacity for replicas in bytes, or 0 if it is unlimited.
+fn usable_memory(load: &v1::NodeLoad) -> Option<u64> {
+    (load.memory_limit > 0).then_some((MEMORY_FILL_RATIO * load.memory_limit as f64) as u64)
+}
+
+/// Returns the memory and disk space of an empty server, if it has a disk.
+fn space(load: &v1::NodeLoad) -> Option<Space> {
+    Some(Space { memory_bytes: usable_memory(load)?, disk_bytes: load.disk?.limit_bytes })
+}
+
+/// Returns a server's capacity in bytes for replicas that are made up like `typical`, or 0 if it is
+/// unlimited.
 #[must_use]
-pub fn capacity(load: &v1::NodeLoad) -> u64 {
-    match load.capacity_bytes {
-        0 => (MEMORY_FILL_RATIO * load.memory_limit as f64) as u64,
-        configured => configured,
+pub fn capacity(load: &v1::NodeLoad, typical: ReplicaSize) -> u64 {
+    if load.capacity_bytes > 0 {
+        return load.capacity_bytes;
     }
+    let with_disk = Headroom { bytes: None, space: space(load) }.room_for(typical);
+    with_disk.or_else(|| usable_memory(load)).unwrap_or(0)
+}
+
+/// Returns the room of a server that is `assigned` replicas, of which `incoming` are to come.
+fn headroom_of(load: &v1::NodeLoad, assigned: ReplicaSize, incoming: ReplicaSize) -> Headroom {
+    // A disk that takes no more rows leaves only the free memory, like no disk.
+    let space = space(load).filter(|_| load.disk.is_some_and(|disk| !disk.is_full()));
+    let capacity = (load.capacity_bytes > 0).then_some(load.capacity_bytes);
+    let mut headroom = Headroom { bytes: capacity, space };
+    headroom.take(assigned);
+    if space.is_none() {
+        let used = load.memory_bytes.saturating_add(incoming.bytes);
+        let free = usable_memory(load).map(|usable| usable.saturating_sub(used));
+        headroom.bytes = headroom.bytes.into_iter().chain(free).min();
+    }
+    headroom
 }
 
 /// The free capacity of each server. Planned replicas are subtracted from it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterHeadroom {
     free: BTreeMap<ServerRef, Headroom>,
-    replica_bytes: BTreeMap<(JobId, ShardId), u64>,
+    sizes: BTreeMap<(JobId, ShardId), ReplicaSize>,
     /// Shards that their primary has not loaded from a checkpoint yet.
     loading: BTreeSet<(JobId, ShardId)>,
     blocked: bool,
@@ -51,11 +77,11 @@ impl ClusterHeadroom {
                 headroom.loading.insert((job, shard));
             }
             let Some(report) = report else { continue };
-            let bytes = report.replica_bytes;
-            headroom.replica_bytes.insert((job, shard), bytes);
-            let add = |sums: &mut BTreeMap<ServerRef, u64>, server: ServerRef| {
+            let size = ReplicaSize::from(report);
+            headroom.sizes.insert((job, shard), size);
+            let add = |sums: &mut BTreeMap<ServerRef, ReplicaSize>, server: ServerRef| {
                 let sum = sums.entry(server).or_default();
-                *sum = sum.saturating_add(bytes);
+                *sum = sum.plus(size);
             };
             let more = route.learner.into_iter().chain(route.moving.map(|moving| moving.to));
             let mut more: Vec<_> = more.filter(|one| !route.in_sync.contains(one)).collect();
@@ -65,16 +91,18 @@ impl ClusterHeadroom {
         }
         for server in cluster.nodes.values().map(|node| node.view.server) {
             let Some(load) = liveness.load(server) else { continue };
-            let of = |sums: &BTreeMap<ServerRef, u64>| sums.get(&server).copied().unwrap_or(0);
-            let by_capacity = (load.capacity_bytes > 0)
-                .then(|| load.capacity_bytes.saturating_sub(of(&assigned)));
-            let by_memory = (load.memory_limit > 0).then(|| {
-                let limit = (MEMORY_FILL_RATIO * load.memory_limit as f64) as u64;
-                limit.saturating_sub(load.memory_bytes.saturating_add(of(&incoming)))
-            });
-            headroom.free.insert(server, Headroom(by_capacity.into_iter().chain(by_memory).min()));
+            let of = |sums: &BTreeMap<ServerRef, ReplicaSize>| {
+                sums.get(&server).copied().unwrap_or_default()
+            };
+            headroom.free.insert(server, headroom_of(&load, of(&assigned), of(&incoming)));
         }
         headroom
+    }
+
+    /// Returns the size of one replica of every shard.
+    #[must_use]
+    pub fn total_size(&self) -> ReplicaSize {
+        self.sizes.values().copied().fold(ReplicaSize::default(), ReplicaSize::plus)
     }
 
     /// Returns the free capacity of `server`.
@@ -93,13 +121,13 @@ impl ClusterHeadroom {
         job: JobId,
         shard: ShardId,
     ) -> Result<(), (u64, u64)> {
-        let bytes = self.replica_bytes.get(&(job, shard)).copied().unwrap_or(0);
+        let size = self.sizes.get(&(job, shard)).copied().unwrap_or_default();
         let headroom = self.of(server);
-        if headroom.fits(bytes) {
+        if headroom.fits(size) {
             return Ok(());
         }
         self.blocked = true;
-        Err((headroom.0.unwrap_or(0), bytes))
+        Err((headroom.room_for(size).unwrap_or(0), size.bytes))
     }
 
     /// Returns true if a replica did not fit or a shard is still loading from a checkpoint. New
@@ -118,9 +146,9 @@ impl ClusterHeadroom {
 
     /// Reserves capacity on `server` for a replica of the shard.
     pub fn reserve(&mut self, server: ServerRef, job: JobId, shard: ShardId) {
-        let bytes = self.replica_bytes.get(&(job, shard)).copied().unwrap_or(0);
+        let size = self.sizes.get(&(job, shard)).copied().unwrap_or_default();
         if let Some(headroom) = self.free.get_mut(&server) {
-            headroom.take(bytes);
+            headroom.take(size);
         }
     }
 }
@@ -165,9 +193,7 @@ mod tests {
             fixture.apply(Command::CreateJob(job_spec("ctr", SHARDS, replicas)));
             fixture.register();
             for shard in 0..SHARDS {
-                let report =
-                    v1::ShardReport { job: 1, shard, replica_bytes: BYTES, ..Default::default() };
-                fixture.liveness.lock().report(report);
+                fixture.liveness.lock().report(report(shard));
             }
             fixture
         }
@@ -212,6 +238,38 @@ mod tests {
         v1::NodeLoad { capacity_bytes, ..Default::default() }
     }
 
+    /// With a disk, a replica of this shard takes 80 bytes of memory and 1,519 of disk.
+    fn report(shard: u32) -> v1::ShardReport {
+        let size = v1::ShardReport { rows: 2, row_bytes: BYTES, ..Default::default() };
+        v1::ShardReport { job: 1, shard, replica_bytes: BYTES, ..size }
+    }
+
+    /// Returns the load of a server whose cache has filled its memory.
+    fn with_disk(memory_limit: u64, limit_bytes: u64, free_bytes: u64) -> v1::NodeLoad {
+        let disk = Some(v1::DiskLoad { limit_bytes, free_bytes, ..Default::default() });
+        v1::NodeLoad { memory_limit, memory_bytes: memory_limit, disk, ..Default::default() }
+    }
+
+    #[test]
+    fn assigned_replicas_count_against_memory_and_disk() {
+        let mut fixture = Fixture::new(1);
+        fixture.load(2, capacity(1));
+        // The second server already has four shards, and memory for six.
+        fixture.load(1, with_disk(600, 100_000, 100_000));
+        assert_eq!(fixture.evacuated_to().len(), 2);
+        fixture.load(1, with_disk(600, 8000, 2000));
+        assert_eq!(fixture.evacuations().len(), 1);
+    }
+
+    #[test]
+    fn fair_share_of_a_large_disk_is_bounded_by_memory() {
+        let typical = ReplicaSize::from(report(0));
+        let of = |load: v1::NodeLoad| super::capacity(&load, typical) / BYTES;
+        assert_eq!(of(v1::NodeLoad { memory_limit: 10_000, ..Default::default() }), 9);
+        assert_eq!(of(with_disk(10_000, 31_000, 31_000)), 27);
+        assert_eq!(of(with_disk(10_000, 1 << 40, 1 << 40)), 112);
+    }
+
     #[test]
     fn drain_moves_only_replicas_that_fit_elsewhere() {
         let mut fixture = Fixture::new(1);
@@ -236,6 +294,10 @@ mod tests {
             (capacity(BYTES - 1), 0),
             // Only 90% of the memory limit is usable.
             (v1::NodeLoad { memory_limit: 5000, memory_bytes: 1000, ..Default::default() }, 3),
+            (with_disk(500, 100_000, 100_000), 5),
+            (with_disk(500, 3100, 3100), 2),
+            // The disk's writes fail.
+            (with_disk(500, 100_000, 0), 0),
         ] {
             let mut fixture = Fixture::new(2);
             fixture.load(2, load);
@@ -246,9 +308,7 @@ mod tests {
             fixture.apply(Command::Admit(gone.node, Admission::Cordoned));
             // The first server is now the primary of all shards.
             for shard in 0..SHARDS {
-                let report =
-                    v1::ShardReport { job: 1, shard, replica_bytes: BYTES, ..Default::default() };
-                fixture.liveness.lock().report(report);
+                fixture.liveness.lock().report(report(shard));
             }
             let mut headroom = fixture.headroom();
             let planned =

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use downpour_core::cluster::capacity::ReplicaSize;
 use downpour_core::cluster::reshard::Reshard;
 use downpour_core::id::{ServerRef, ShardId};
 use downpour_proto::v1;
@@ -21,7 +22,7 @@ pub(crate) fn has_reports(cluster: &Cluster, liveness: &Liveness, job: &Job) -> 
 /// Returns what each server would load if the job got `shards` shards. The plan has no location.
 ///
 /// # Errors
-/// Fails with the cause and the fix if there are too few servers, or one has too little memory.
+/// Fails with the cause and the fix if there are too few servers, or one has too little room.
 pub(crate) fn plan(
     cluster: &Cluster,
     liveness: &Liveness,
@@ -31,13 +32,13 @@ pub(crate) fn plan(
     let placement = cluster.place_resharded(job, shards).map_err(|too_few| too_few.to_string())?;
     let old_shards = (0..job.view.spec.shards).map(ShardId);
     let reports = old_shards.filter_map(|shard| liveness.last_report(job.view.job, shard));
-    let bytes = reports.map(|report| report.replica_bytes).fold(0, u64::saturating_add);
+    let size = reports.map(ReplicaSize::from).fold(ReplicaSize::default(), ReplicaSize::plus);
     let headroom = ClusterHeadroom::new(cluster, liveness);
     let mut servers = Vec::new();
     for (server, replicas) in count_replicas(&placement) {
         let name = cluster.name(server);
-        let needed = bytes.div_ceil(shards.into()).saturating_mul(replicas.into());
-        let free_bytes = headroom.of(server).0;
+        let needed = size.part(replicas, shards).bytes;
+        let free_bytes = headroom.of(server).room_for(size);
         if let Some(free) = free_bytes.filter(|&free| free < needed) {
             return Err(format!(
                 "server {name} has room for {} MiB, but needs {} MiB to load the new shards beside \
@@ -49,7 +50,7 @@ pub(crate) fn plan(
         }
         servers.push(v1::PlannedServer { name, replicas, bytes: needed, free_bytes });
     }
-    Ok(v1::ReshardPlan { location: String::new(), bytes, servers })
+    Ok(v1::ReshardPlan { location: String::new(), bytes: size.bytes, servers })
 }
 
 /// Returns how many replicas of the job's new shards are loaded, and how many there are.

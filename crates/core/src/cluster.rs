@@ -1,6 +1,7 @@
 //! The cluster as the coordinator describes it: views, placement and rebalancing.
 
 pub mod attachment;
+pub mod capacity;
 pub mod checkpoint;
 pub mod placement;
 pub mod priority;

@@ -127,6 +127,15 @@ impl Cluster {
             );
             add(false, text);
         }
+        for Node { name, load, .. } in self.nodes.iter().filter(|node| node.alive) {
+            if load.disk.is_some_and(|disk| disk.full) {
+                let text = format!(
+                    "the disk of node {name} is full or cannot be written, so the node rejects new \
+                     keys at its memory limit; add servers or disk space"
+                );
+                add(false, text);
+            }
+        }
         for job in &self.jobs {
             let Job { name, shards, lost_shards, under_replicated_shards, replicas, .. } = job;
             if *lost_shards > 0 {

@@ -51,7 +51,7 @@ pub struct Load {
     pub memory_bytes: u64,
     /// Memory limit in bytes, or 0 for unlimited.
     pub memory_limit: u64,
-    /// Limit on the total size of replicas in bytes, or 0 if only memory limits it.
+    /// Limit on the total size of replicas in bytes, or 0 if only memory and disk limit it.
     pub capacity_bytes: u64,
     /// Number of cores used for serving, or 0 if not reported.
     pub cores: u32,
@@ -70,6 +70,56 @@ pub struct Load {
     pub pull_p50_s: Option<f64>,
     /// 99th percentile of the pull latency in seconds.
     pub pull_p99_s: Option<f64>,
+    /// The disk for rows that do not fit into memory, if the server has one.
+    pub disk: Option<Disk>,
+}
+
+/// The size and load of a server's disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct Disk {
+    /// The space that the server may use, in bytes.
+    pub limit_bytes: u64,
+    /// The space in use, in bytes.
+    pub used_bytes: u64,
+    /// Whether the disk takes no more rows, because it is at its limit or its writes fail.
+    pub full: bool,
+    /// Number of rows on disk, in primaries and backups.
+    pub cold_rows: u64,
+    /// The share of recently requested rows that needed no read. `None` if no row was requested
+    /// from a shard with rows on disk.
+    pub hit_rate: Option<f64>,
+    /// Reads per second.
+    pub reads_per_s: f64,
+    /// Bytes read per second.
+    pub read_bytes_per_s: f64,
+    /// Bytes written per second.
+    pub written_bytes_per_s: f64,
+    /// Number of errors since the process started.
+    pub errors: u64,
+}
+
+impl v1::DiskLoad {
+    /// Returns true if the disk takes no more rows. Compaction keeps freeing a little space.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.free_bytes <= self.limit_bytes / 100
+    }
+}
+
+impl From<v1::DiskLoad> for Disk {
+    fn from(load: v1::DiskLoad) -> Self {
+        Disk {
+            limit_bytes: load.limit_bytes,
+            used_bytes: load.used_bytes,
+            full: load.is_full(),
+            cold_rows: load.cold_rows,
+            hit_rate: load.hit_rate,
+            reads_per_s: load.reads_per_s,
+            read_bytes_per_s: load.read_bytes_per_s,
+            written_bytes_per_s: load.written_bytes_per_s,
+            errors: load.errors,
+        }
+    }
 }
 
 impl From<v1::NodeLoad> for Load {
@@ -86,6 +136,7 @@ impl From<v1::NodeLoad> for Load {
             push_p99_s: load.push_p99_s,
             pull_p50_s: load.pull_p50_s,
             pull_p99_s: load.pull_p99_s,
+            disk: load.disk.map(Disk::from),
         }
     }
 }

@@ -171,7 +171,7 @@ fn cluster_json_is_stable() {
             "primaries": primaries, "backups": backups, "rows": rows, "bytes": rows * 100, "rows_per_s": rows as f64,
             "pull_rows_per_s": 0.0, "log_bytes_per_s": 0.0, "memory_bytes": 0, "memory_limit": 0, "capacity_bytes": 0, "cores": 0, "replicas": null,
             "pushed_bytes_per_s": 0.0, "pulled_bytes_per_s": 0.0,
-            "push_p50_s": null, "push_p99_s": null, "pull_p50_s": null, "pull_p99_s": null,
+            "push_p50_s": null, "push_p99_s": null, "pull_p50_s": null, "pull_p99_s": null, "disk": null,
         })
     };
     assert_eq!(

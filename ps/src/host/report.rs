@@ -1,5 +1,5 @@
 //! Builds load reports for the coordinators: the size and recent traffic of each primary, and the
-//! server's memory use. A report takes about 60 bytes per shard.
+//! server's use of memory and disk. A report takes about 60 bytes per shard.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -12,6 +12,7 @@ use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::metrics::ServerMetrics;
 use crate::shard::{Role, WriteStats};
+use crate::storage::disk::Disk;
 
 /// Interval between reports.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -26,6 +27,8 @@ const SMOOTHING: f64 = 0.3;
 pub(crate) struct Reporter {
     reported: Instant,
     served: RequestCounters,
+    /// `None` before the first report, and without a disk.
+    disk: Option<DiskCounters>,
     stats: HashMap<ShardKey, ShardStats>,
     /// The last shard of the previous report, if not all shards fit.
     after: Option<ShardKey>,
@@ -68,12 +71,39 @@ impl RequestCounters {
     }
 }
 
+/// Cumulative counters of the disk.
+#[derive(Clone, Copy, Default)]
+struct DiskCounters {
+    lookups: u64,
+    misses: u64,
+    reads: u64,
+    read_bytes: u64,
+    written_bytes: u64,
+}
+
+impl DiskCounters {
+    /// Returns a report that has only the rates of the `elapsed_s` seconds since `before`.
+    fn rates_since(self, before: Self, elapsed_s: f64) -> v1::DiskLoad {
+        let rate = |now: u64, before: u64| now.saturating_sub(before) as f64 / elapsed_s;
+        let lookups = rate(self.lookups, before.lookups);
+        let misses = rate(self.misses, before.misses);
+        v1::DiskLoad {
+            hit_rate: (lookups > 0.0).then(|| (1.0 - misses / lookups).max(0.0)),
+            reads_per_s: rate(self.reads, before.reads),
+            read_bytes_per_s: rate(self.read_bytes, before.read_bytes),
+            written_bytes_per_s: rate(self.written_bytes, before.written_bytes),
+            ..v1::DiskLoad::default()
+        }
+    }
+}
+
 impl Reporter {
     /// Creates a reporter that excludes the traffic of earlier incarnations.
     pub(crate) fn new(now: Instant, metrics: &ServerMetrics) -> Self {
         Reporter {
             reported: now,
             served: RequestCounters::now(metrics),
+            disk: None,
             stats: HashMap::new(),
             after: None,
             was_empty: true,
@@ -105,6 +135,7 @@ impl Reporter {
             report
         });
         let reports = reports.collect();
+        let disk = server.process.disk.as_ref().map(|disk| self.disk_load(server, disk, elapsed_s));
         let config = &server.process.config;
         let served = RequestCounters::now(&server.process.metrics);
         let before = std::mem::replace(&mut self.served, served);
@@ -123,8 +154,30 @@ impl Reporter {
             pull_p99_s: latency_quantile(&before.pulls, &served.pulls, 0.99),
             pushed_bytes_per_s: rate(served.pushed_bytes, before.pushed_bytes),
             pulled_bytes_per_s: rate(served.pulled_bytes, before.pulled_bytes),
+            disk,
         };
         (reports, Some(load))
+    }
+
+    fn disk_load(&mut self, server: &ServerState, disk: &Disk, elapsed_s: f64) -> v1::DiskLoad {
+        let stats = disk.stats();
+        let counters = DiskCounters {
+            lookups: stats.lookups,
+            misses: stats.misses,
+            reads: stats.reads,
+            read_bytes: stats.read_bytes,
+            written_bytes: stats.written_bytes,
+        };
+        let before = self.disk.replace(counters).unwrap_or(counters);
+        let replicas = server.all();
+        v1::DiskLoad {
+            limit_bytes: disk.limit(),
+            used_bytes: disk.used_bytes(),
+            free_bytes: disk.free_bytes(),
+            cold_rows: replicas.iter().map(|hosted| hosted.shard.lock().state().cold_rows()).sum(),
+            errors: stats.errors,
+            ..counters.rates_since(before, elapsed_s)
+        }
     }
 }
 
@@ -161,16 +214,23 @@ fn report(
         stats.log_bytes_per_s = rate(traffic.bytes, before.traffic.bytes, before.log_bytes_per_s);
         stats.stale = stale(traffic, before);
     }
+    let size = state.replica_size();
     let report = v1::ShardReport {
         job: hosted.key.job.0,
         shard: hosted.key.shard.0,
         last_lsn: shard.last().0,
-        rows: state.rows(),
-        bytes: state.bytes(),
+        rows: size.rows,
+        bytes: if state.has_cold_rows() {
+            size.fixed_bytes + size.row_bytes
+        } else {
+            state.bytes()
+        },
         epoch: shard.epoch().0,
         rows_per_s: stats.rows_per_s,
         log_bytes_per_s: stats.log_bytes_per_s,
-        replica_bytes: state.snapshot_bytes(),
+        replica_bytes: size.bytes,
+        row_bytes: size.row_bytes,
+        fixed_bytes: size.fixed_bytes,
         sent_bytes: shard.learner().map_or(0, |_| hosted.sent_bytes.load(Ordering::Relaxed)),
         pull_rows_per_s: stats.pull_rows_per_s,
         pull_bytes_per_s: stats.pull_bytes_per_s,
@@ -199,6 +259,15 @@ mod tests {
     use crate::shard::tests::fixture::{context, counting, push, ticket};
     use crate::shard::{Contact, PushContext};
     use crate::storage::record::ReadVersion;
+
+    #[test]
+    fn hit_rate_covers_only_the_rows_since_the_previous_report() {
+        let before = DiskCounters { lookups: 100, misses: 100, ..DiskCounters::default() };
+        let now = DiskCounters { lookups: 500, misses: 200, reads: 80, ..before };
+        let load = now.rates_since(before, 2.0);
+        assert_eq!((load.hit_rate, load.reads_per_s), (Some(0.75), 40.0));
+        assert_eq!(now.rates_since(now, 2.0).hit_rate, None);
+    }
 
     #[tokio::test]
     async fn traffic_since_previous_report_is_reported_as_a_rate() {

@@ -13,6 +13,7 @@ mod redefine;
 mod resolve;
 mod restore;
 mod rounds;
+mod size;
 #[cfg(test)]
 mod tests;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use downpour_core::cluster::capacity::Space;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::ShardId;
 use downpour_core::model::item_set;
@@ -147,7 +148,7 @@ fn item_set_storage(owner: &Variable) -> Storage {
     Storage { precision: RowFormat::F32, expire_after, max_rows, max_bytes: None, ..storage }
 }
 
-/// Fails if larger rows might exceed the memory limit of a server, which cannot refuse the change.
+/// Fails if larger rows might exceed the limits of a server, which cannot refuse the change.
 /// Servers report only the size of entire shards, so all rows are assumed to grow alike.
 fn check_memory(
     changes: &[(Variable, Variable)],
@@ -167,9 +168,12 @@ fn check_memory(
         };
         let hosted: u64 = reports.iter().filter(is_hosted).map(|report| report.bytes).sum();
         let more = (hosted as f64 * growth) as u64;
-        if load.memory_limit > 0 && more > load.memory_limit.saturating_sub(load.memory_bytes) {
+        let memory_bytes = load.memory_limit.saturating_sub(load.memory_bytes);
+        let space = Space { memory_bytes, disk_bytes: load.disk.map_or(0, |disk| disk.free_bytes) };
+        if load.memory_limit > 0 && more > memory_bytes.saturating_add(space.disk_row_bytes()) {
+            let limit = if load.disk.is_some() { "disk" } else { "memory" };
             let problem = format!(
-                "the larger rows need up to {} MiB more on node {}, which would exceed its memory \
+                "the larger rows need up to {} MiB more on node {}, which would exceed its {limit} \
                  limit; add servers, or choose an optimizer with less state or a lower precision",
                 more.div_ceil(1 << 20),
                 server.node

@@ -23,6 +23,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
+use crate::cluster::capacity::{Headroom, ReplicaSize};
 use crate::id::{JobId, NodeId, ServerRef, ShardId};
 use crate::routing::Move;
 
@@ -69,26 +70,8 @@ pub struct Server {
     pub cores: u32,
     /// Its capacity for replicas in bytes, or 0 if unknown.
     pub capacity: u64,
-    /// Its free memory for more replicas.
+    /// Its room for more replicas.
     pub headroom: Headroom,
-}
-
-/// The bytes of replicas that a server can still accept, or `None` for no limit. An empty replica
-/// always fits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Headroom(pub Option<u64>);
-
-impl Headroom {
-    /// Returns true if a replica of `bytes` bytes fits.
-    #[must_use]
-    pub fn fits(self, bytes: u64) -> bool {
-        self.0.is_none_or(|free| bytes <= free)
-    }
-
-    /// Reserves `bytes` bytes for a replica.
-    pub fn take(&mut self, bytes: u64) {
-        self.0 = self.0.map(|free| free.saturating_sub(bytes));
-    }
 }
 
 /// The recent rate of pulls or pushes.
@@ -124,8 +107,8 @@ pub struct Shard {
     pub primary: ServerRef,
     /// All replicas, including the primary.
     pub replicas: Vec<ServerRef>,
-    /// The size of one replica in bytes.
-    pub bytes: u64,
+    /// The size of one replica.
+    pub size: ReplicaSize,
     /// The pull traffic, which the primary serves.
     pub pulls: Traffic,
     /// The push traffic, which all replicas apply.
@@ -181,7 +164,7 @@ pub struct Plan {
     pub after: Vec<f64>,
     /// The number of replicas on draining servers that no other server can accept.
     pub stuck: usize,
-    /// Whether some of those are stuck only for lack of memory.
+    /// Whether some of those are stuck only for lack of room.
     pub full: bool,
 }
 
@@ -332,7 +315,7 @@ impl<'a> Planner<'a> {
         let count = shards.len().max(1) as f64;
         let work = |shard: &Shard| shard.pulls.work() + shard.pushes.work();
         let all_work: f64 = shards.iter().map(work).sum();
-        let all_bytes: f64 = shards.iter().map(|shard| shard.bytes as f64).sum();
+        let all_bytes: f64 = shards.iter().map(|shard| shard.size.bytes as f64).sum();
         let share = |part: f64, total: f64, idle: f64| {
             let idle = idle / count;
             if total > 0.0 {
@@ -342,7 +325,7 @@ impl<'a> Planner<'a> {
             }
         };
         let weight = |shard: &Shard| {
-            let memory = share(shard.bytes as f64, all_bytes, 1.0);
+            let memory = share(shard.size.bytes as f64, all_bytes, 1.0);
             let applied = BACKUP_WORK * shard.pushes.work();
             let pushed = bounded(shard.pushes.bytes);
             // A primary receives a push, and sends it to each backup.
@@ -471,9 +454,9 @@ impl<'a> Planner<'a> {
         if then.worst() > self.highest { 0.0 } else { cost(from, -1.0) + cost(to, 1.0) }
     }
 
-    /// Returns true if server `to` is eligible for a replica of `shard` and has memory for it.
+    /// Returns true if server `to` is eligible for a replica of `shard` and has room for it.
     fn can_accept(&self, shard: usize, from: usize, to: usize) -> bool {
-        self.is_eligible(shard, from, to) && self.headrooms[to].fits(self.shards[shard].bytes)
+        self.is_eligible(shard, from, to) && self.headrooms[to].fits(self.shards[shard].size)
     }
 
     /// Returns true if server `to` is open and its node has no replica of `shard`. Only a replica
@@ -499,7 +482,7 @@ impl<'a> Planner<'a> {
     /// Returns the best destination for a replica that must move.
     ///
     /// # Errors
-    /// Fails if there is none. The error is true if a server is ruled out only by lack of memory.
+    /// Fails if there is none. The error is true if a server is ruled out only by lack of room.
     fn best_destination(
         &self,
         shard: usize,
@@ -535,7 +518,7 @@ impl<'a> Planner<'a> {
             Change::Move(Move { from, to }) => {
                 let from = self.at(from);
                 let to = self.at(to);
-                self.headrooms[to].take(self.shards[step.shard].bytes);
+                self.headrooms[to].take(self.shards[step.shard].size);
                 let replica = usize::from(self.replicas[step.shard][0] != from);
                 (from, to, self.weight(step.shard, replica))
             }

@@ -116,11 +116,7 @@ impl Storage {
             let invalid = || InvalidSpec::new(field, format!("{text:?} is not {expected}"));
             (text != "none").then(|| parser(text).ok_or_else(invalid)).transpose()
         }
-        let size = |field| {
-            parse((field, text), "a whole size such as 1536MiB or 2GB", |text| {
-                quantity(text, &BYTE_UNITS)
-            })
-        };
+        let size = |field| parse((field, text), "a whole size such as 1536MiB or 2GB", parse_size);
         match name {
             "precision" => {
                 let formats = [RowFormat::F32, RowFormat::Bf16];
@@ -317,6 +313,12 @@ fn quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let number: u64 = text[..text.len() - unit.len()].replace('_', "").parse().ok()?;
     let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim_start())?;
     number.checked_mul(*factor).filter(|&value| value > 0)
+}
+
+/// Parses a size above 0, such as `1536MiB`, `2GB` or a number of bytes.
+#[must_use]
+pub fn parse_size(text: &str) -> Option<u64> {
+    quantity(text, &BYTE_UNITS)
 }
 
 /// Formats `value` in the first of `units` that divides it.

@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::cluster::capacity::Space;
 use crate::id::Incarnation;
 
 const OPTIONS: Options =
@@ -34,7 +35,7 @@ fn shard(number: u32, hosts: &[u32], rows: f64, bytes: u64) -> Shard {
         shard: ShardId(number),
         primary: server(hosts[0]),
         replicas: hosts.iter().map(|node| server(*node)).collect(),
-        bytes,
+        size: ReplicaSize { bytes, rows: bytes / 512, row_bytes: bytes, fixed_bytes: 0 },
         pulls: traffic,
         pushes: traffic,
         settled: true,
@@ -183,7 +184,7 @@ fn mixed() -> impl Strategy<Value = Vec<Server>> {
                 draining,
                 cores,
                 capacity: capacity << 26,
-                headroom: Headroom((headroom > 0).then_some(headroom << 24)),
+                headroom: Headroom::whole((headroom > 0).then_some(headroom << 24)),
                 ..self::open(node)
             };
         (1..).zip(servers).map(server).collect()
@@ -215,8 +216,8 @@ fn after_steps(servers: &[Server], shards: &[Shard], steps: &[Step]) -> Vec<Serv
     for step in steps {
         if let Change::Move(Move { to, .. }) = step.change {
             let to = servers.iter_mut().find(|one| one.server == to).expect("listed");
-            assert!(to.headroom.fits(shards[step.shard].bytes));
-            to.headroom.take(shards[step.shard].bytes);
+            assert!(to.headroom.fits(shards[step.shard].size));
+            to.headroom.take(shards[step.shard].size);
         }
     }
     servers
@@ -304,8 +305,12 @@ proptest! {
 
 #[test]
 fn extreme_reported_values_are_tolerated() {
-    let full =
-        Server { capacity: u64::MAX, cores: u32::MAX, headroom: Headroom(Some(0)), ..open(3) };
+    let full = Server {
+        capacity: u64::MAX,
+        cores: u32::MAX,
+        headroom: Headroom::whole(Some(0)),
+        ..open(3)
+    };
     let tiny = Server { capacity: 1, cores: 1, ..open(2) };
     let mut shards: Vec<Shard> = (0..4).map(|one| shard(one, &[1], 1.0, u64::MAX)).collect();
     let any = [f64::NAN, f64::INFINITY, -1.0, f64::MAX];
@@ -326,12 +331,25 @@ fn extreme_reported_values_are_tolerated() {
 fn server_is_not_assigned_more_than_its_headroom() {
     let shards: Vec<Shard> = (0..12).map(|one| shard(one, &[1], 100.0, 1 << 20)).collect();
     for (headroom, replica_count) in [(None, 6), (Some(1 << 22), 4), (Some((1 << 20) - 1), 0)] {
-        let servers = [open(1), Server { headroom: Headroom(headroom), ..open(2) }];
+        let servers = [open(1), Server { headroom: Headroom::whole(headroom), ..open(2) }];
         let Plan { steps, .. } = plan(&servers, &shards, OPTIONS);
         let after = applied(&shards, &steps);
         let there = after.iter().filter(|shard| shard.replicas == [server(2)]).count();
         assert_eq!(there, replica_count, "with {headroom:?} bytes of headroom");
     }
+}
+
+#[test]
+fn drain_fills_a_disk_with_shards_larger_than_memory() {
+    let shards: Vec<Shard> = (0..12).map(|one| shard(one, &[1], 100.0, 1 << 30)).collect();
+    let drained = Server { open: false, draining: true, ..open(1) };
+    let without_disk = Server { headroom: Headroom::whole(Some(1 << 29)), ..open(2) };
+    let space = Space { memory_bytes: 1 << 29, disk_bytes: 5 << 30 };
+    let with_disk = Server { headroom: Headroom { bytes: None, space: Some(space) }, ..open(3) };
+    let plan = evacuate(&[drained, without_disk, with_disk], &shards, &BTreeMap::new());
+    let after = applied(&shards, &plan.steps);
+    assert_eq!(after.iter().filter(|shard| shard.replicas == [server(3)]).count(), 3);
+    assert_eq!((plan.stuck, plan.full), (9, true));
 }
 
 #[test]
