@@ -22,6 +22,11 @@ pub(super) fn latency(seconds: f64) -> String {
     if seconds == 0.0 { "0".into() } else { scaled(seconds * 1e6, 1000.0, &[" µs", " ms", " s"]) }
 }
 
+/// Formats a share from 0 to 1, such as `97.5%`.
+pub(super) fn percent(share: f64) -> String {
+    if share.is_finite() { format!("{:.1}%", 100.0 * share) } else { score(share) }
+}
+
 /// Formats a whole number, such as `1,234,567`.
 pub(super) fn count(value: f64) -> String {
     if !value.is_finite() {

@@ -1,11 +1,11 @@
 //! The pages. All of them are in one directory and use relative URLs, so a prefix works.
 
-use downpour_proto::status::{Coordinator, Health, Node, Problem, Shard, Stream};
+use downpour_proto::status::{Coordinator, Disk, Health, Node, Problem, Shard, Stream};
 use downpour_proto::v1::QualityWindow;
 
 use super::Model;
 use super::chart::{BLUE, Chart, ORANGE, RED, Window};
-use super::format::{self, age, bytes, count, latency, plural, quantity, score};
+use super::format::{self, age, bytes, count, latency, percent, plural, quantity, score};
 use super::history::{History, SPAN_MS};
 use super::html::{Html, Query, html, url};
 use super::snapshot::{Checkpoint, Job, Snapshot, Worker, load, reported, sum};
@@ -272,9 +272,11 @@ impl Page<'_> {
             ]
         });
         let coordinators = Table::new(&["ID", "State", "Address", ">Log index"], coordinators, "");
+        let disks = self.disks().map(|disks| section("Disks", disks.preview(usize::MAX, "")));
         html!(
-            "{}{}",
+            "{}{}{}",
             section("Servers", self.servers().browse(self.query)),
+            disks.unwrap_or_default(),
             section("Coordinators", coordinators.preview(usize::MAX, ""))
         )
     }
@@ -542,6 +544,38 @@ impl Page<'_> {
             ">Push p99",
         ];
         Table::new(titles, rows, "No server has registered.")
+    }
+
+    /// Returns `None` if no server has a disk.
+    fn disks(&self) -> Option<Table> {
+        let row = |server: &Node, disk: Disk| {
+            let used_bytes = load(server, disk.used_bytes as f64);
+            let used = format!("{} of {}", bytes(used_bytes), bytes(disk.limit_bytes as f64));
+            [
+                Cell::link(&server.name, &url("shards", "server", &server.name)),
+                Cell::text(&used).sorted_by(used_bytes),
+                Cell::number(load(server, disk.cold_rows as f64), quantity),
+                Cell::number(load(server, disk.hit_rate), percent),
+                Cell::number(load(server, disk.reads_per_s), quantity),
+                Cell::number(load(server, disk.read_bytes_per_s), bytes),
+                Cell::number(load(server, disk.written_bytes_per_s), bytes),
+                Cell::number(load(server, disk.errors as f64), count),
+            ]
+        };
+        let servers = self.snapshot.nodes.iter();
+        let mut rows = servers.filter_map(|server| Some(row(server, server.load.disk?))).peekable();
+        rows.peek()?;
+        let titles = &[
+            "Server",
+            ">Disk",
+            ">Rows on disk",
+            ">Hit rate",
+            ">Reads/s",
+            ">Read/s",
+            ">Written/s",
+            ">Errors",
+        ];
+        Some(Table::new(titles, rows, ""))
     }
 
     fn workers(&self, job: &str) -> Table {

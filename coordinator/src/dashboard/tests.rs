@@ -86,6 +86,20 @@ fn dead_servers_and_their_shards_are_reported() {
 }
 
 #[test]
+fn disks_are_shown_only_if_a_server_has_one() {
+    let mut cluster = cluster(3, 4, 10);
+    assert!(!page(&model(cluster.clone()), "servers", "").contains("Hit rate"));
+    let v1::NodeView { node, incarnation, .. } = cluster.nodes[0];
+    let disk = Some(v1::DiskLoad { hit_rate: Some(0.975), ..Default::default() });
+    cluster.loads = vec![v1::NodeStatus {
+        server: Some(v1::ServerRef { node, incarnation }),
+        load: Some(v1::NodeLoad { disk, ..Default::default() }),
+    }];
+    let text = page(&model(cluster), "servers", "");
+    assert!(text.contains("97.5%") && text.contains("is full or cannot be written"), "{text}");
+}
+
+#[test]
 fn state_has_the_fields_of_psctl_but_no_properties() {
     let mut cluster = cluster(2, 2, 1);
     cluster.jobs[0].properties.insert("data".into(), "s3://private".into());

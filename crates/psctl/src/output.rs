@@ -6,6 +6,7 @@ use std::fmt::Display;
 use std::io::{self, Write as _};
 
 use comfy_table::{CellAlignment, Table, presets};
+use downpour_proto::status::Disk;
 use serde::Serialize;
 
 /// Output format.
@@ -32,6 +33,15 @@ pub fn list<R: Row + Serialize>(format: Format, rows: &[R]) -> anyhow::Result<()
         Format::Json => json(&rows),
         Format::Table => line(&table(R::TITLES, rows.iter().map(Row::cells))),
     }
+}
+
+/// Renders the disks of the named servers after an empty line, or nothing if none has a disk.
+pub(crate) fn disks<'a>(servers: impl Iterator<Item = (&'a str, Option<Disk>)>) -> String {
+    let disks = Vec::from_iter(servers.filter_map(|(name, disk)| Some((name, disk?))));
+    if disks.is_empty() {
+        return String::new();
+    }
+    format!("\n\n{}", table(<(&str, Disk)>::TITLES, disks.iter().map(Row::cells)))
 }
 
 /// Prints one value as a line per property or as a JSON object.
@@ -109,6 +119,11 @@ pub(crate) fn is_broken_pipe(error: &anyhow::Error) -> bool {
 /// Formats a size, such as `12.3 MiB`.
 pub(crate) fn bytes(bytes: u64) -> String {
     indicatif::BinaryBytes(bytes).to_string()
+}
+
+/// Formats a share from 0 to 1, such as `97.5 %`.
+pub(crate) fn percent(share: Option<f64>) -> String {
+    share.map_or_else(|| "-".to_owned(), |share| format!("{:.1} %", 100.0 * share))
 }
 
 /// Formats a latency, such as `1.2 ms`.

@@ -11,7 +11,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::cli::{Connection, Exit};
 use crate::commands::job;
-use crate::output::{self, Format, Row, bytes, count, latency, table};
+use crate::output::{self, Format, Row, bytes, count, disks, latency, percent, table};
 
 /// Terminal height to assume if the terminal does not report one.
 const DEFAULT_LINES: u16 = 24;
@@ -25,7 +25,7 @@ Examples:
   psctl top --once -o json | jq '.servers[].push_p99_s'
   psctl top -o json  # stream one JSON object per line
 
-Servers report every 2 seconds, and rates are smoothed over several reports. Latency is measured on the server, from request arrival to response. STALENESS is the recent mean of how far a shard advances between a gradient's pull and its push, in steps of the fastest worker (clocks) and in log records. See `psctl worker list --help` for the worker columns. Press Ctrl-C to quit.
+Servers report every 2 seconds, and rates are smoothed over several reports. Latency is measured on the server, from request arrival to response. STALENESS is the recent mean of how far a shard advances between a gradient's pull and its push, in steps of the fastest worker (clocks) and in log records. HIT RATE is the share of the requested rows that a server with a disk did not have to read. See `psctl worker list --help` for the worker columns. Press Ctrl-C to quit.
 
 Exit status: 0 after a signal or --once, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
@@ -179,7 +179,9 @@ impl Top {
         for problem in &self.problems {
             text += &format!("! {problem}\n");
         }
-        text += &format!("\n{}\n", rows(&self.servers));
+        let alive = self.servers.iter().filter(|server| server.alive);
+        let disks = disks(alive.map(|server| (server.name.as_str(), server.process.disk)));
+        text += &format!("\n{}{disks}\n", rows(&self.servers));
         if !self.shards.is_empty() {
             text += &format!("\n{}\n", rows(&self.shards));
         }
@@ -277,7 +279,7 @@ impl Row for HotShard {
             self.primary.clone().unwrap_or_else(|| "lost".to_owned()),
             count(self.push_rows_per_s as u64),
             count(self.pull_rows_per_s as u64),
-            format!("{:.1} %", 100.0 * self.share),
+            percent(Some(self.share)),
             bytes(self.log_bytes_per_s as u64),
             count(self.rows),
             bytes(self.bytes),
@@ -408,6 +410,7 @@ mod tests {
             memory_bytes: 3 << 20,
             push_p99_s: Some(0.0012),
             pushed_bytes_per_s: 1e6,
+            disk: Some(v1::DiskLoad { hit_rate: Some(0.975), ..v1::DiskLoad::default() }),
             ..v1::NodeLoad::default()
         };
         v1::GetClusterResponse {
@@ -440,6 +443,7 @@ mod tests {
         assert!(text.contains("1.2 ms") && text.contains("3.00 MiB"), "{text}");
         assert!(text.contains("1.0 clocks, 60.0 records"), "{text}");
         assert!(text.contains("! the coordinators have no leader"), "{text}");
+        assert!(text.contains("97.5 %") && text.contains("! the disk of node ps-2"), "{text}");
         let none = Top::new(cluster(), Some("another"), 2);
         assert!(none.shards.is_empty() && none.servers.len() == 3);
     }

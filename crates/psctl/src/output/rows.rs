@@ -1,9 +1,9 @@
 //! The table rows of the cluster's status.
 
 use downpour_core::id::Lsn;
-use downpour_proto::status::{Coordinator, Job, Node, ReplicaMove, Shard, Variable, Worker};
+use downpour_proto::status::{Coordinator, Disk, Job, Node, ReplicaMove, Shard, Variable, Worker};
 
-use super::{Row, bytes, count, latency};
+use super::{Row, bytes, count, latency, percent};
 
 fn yes_no(condition: bool) -> String {
     if condition { "yes" } else { "no" }.to_owned()
@@ -52,6 +52,33 @@ impl Row for Node {
             count(self.rows),
             bytes(self.bytes),
             count(self.rows_per_s as u64),
+        ]
+    }
+}
+
+/// The disk of the server with this name.
+impl Row for (&str, Disk) {
+    const TITLES: &'static [&'static str] = &[
+        "SERVER",
+        ">DISK",
+        ">ROWS ON DISK",
+        ">HIT RATE",
+        ">READS/S",
+        ">READ/S",
+        ">WRITTEN/S",
+        ">ERRORS",
+    ];
+    fn cells(&self) -> Vec<String> {
+        let (name, disk) = *self;
+        vec![
+            name.to_owned(),
+            format!("{} of {}", bytes(disk.used_bytes), bytes(disk.limit_bytes)),
+            count(disk.cold_rows),
+            percent(disk.hit_rate),
+            count(disk.reads_per_s as u64),
+            bytes(disk.read_bytes_per_s as u64),
+            bytes(disk.written_bytes_per_s as u64),
+            count(disk.errors),
         ]
     }
 }

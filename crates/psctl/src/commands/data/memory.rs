@@ -1,4 +1,4 @@
-//! Estimates the server memory of a job from the distinct keys of its tables.
+//! Estimates the server memory and disk space of a job from the distinct keys of its tables.
 //!
 //! This follows the layout in `ps/src/storage` and the models in `worker/src/models`, which psctl
 //! does not link. `worker/tests/worker/cases/inspect.rs` compares it with real jobs.
@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use clap::value_parser;
+use downpour_core::cluster::capacity::ReplicaSize;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::{OptimizerKind, OptimizerOptions, OptimizerSpec};
 use downpour_core::model::spec::{
@@ -35,6 +36,8 @@ const INDEX_PAGE_ROWS: (u64, u64) = (676, 600);
 const UNINDEXED_ROWS_MAX: u64 = 32;
 /// The measured memory of a server outside its chunks during training: code, buffers and the log.
 const PROCESS_BYTES: u64 = 36 << 20;
+/// The share of its rows that a server with a disk is planned to keep there.
+const COLD_SHARE: f64 = 0.9;
 
 /// The settings of a job that affect memory, with the defaults of `downpour-worker train`.
 #[derive(Debug, clap::Args)]
@@ -94,8 +97,17 @@ pub(super) struct Estimate {
     servers: u32,
     /// The resident memory of the server with the most shards.
     server_bytes: u64,
+    /// The same server if it has a disk, and memory for a tenth of its rows.
+    with_disk: WithDisk,
     /// True if only a sample was read.
     lower_bound: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct WithDisk {
+    server_bytes: u64,
+    /// The most space that the rows take, with their old versions.
+    disk_bytes: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -165,8 +177,12 @@ impl Options {
         let bytes = tables.iter().map(|table| table.bytes).chain(dense_bytes).sum::<u64>();
         let servers = self.servers()?;
         let hosted = (self.shards * self.replicas).div_ceil(servers);
+        let rows = tables.iter().map(|table| table.rows).sum();
+        let fixed_bytes = dense_bytes.unwrap_or(0);
+        let size = ReplicaSize { bytes, rows, row_bytes: bytes - fixed_bytes, fixed_bytes };
+        let space = size.part(hosted, self.shards).space(COLD_SHARE);
         Ok(Estimate {
-            rows: tables.iter().map(|table| table.rows).sum(),
+            rows,
             tables,
             dense_bytes,
             bytes,
@@ -175,6 +191,10 @@ impl Options {
             all_replicas_bytes: bytes * u64::from(self.replicas),
             servers,
             server_bytes: resident_bytes(bytes / u64::from(self.shards) * u64::from(hosted)),
+            with_disk: WithDisk {
+                server_bytes: resident_bytes(space.memory_bytes),
+                disk_bytes: space.disk_bytes,
+            },
             lower_bound,
         })
     }
@@ -314,6 +334,16 @@ impl Estimate {
             (
                 "Memory per server:",
                 size(self.server_bytes, format!("with {}", plural(self.servers, "server"))),
+            ),
+            (
+                "Or with --disk:",
+                size(
+                    self.with_disk.server_bytes,
+                    format!(
+                        "of memory and {} of disk, with a tenth of the rows cached",
+                        bytes(self.with_disk.disk_bytes)
+                    ),
+                ),
             ),
         ];
         let totals = totals.into_iter().map(|(name, value)| vec![name.into(), value]);

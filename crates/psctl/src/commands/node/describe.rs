@@ -4,7 +4,7 @@ use downpour_proto::status::{Node, Shard};
 use serde::Serialize;
 
 use crate::cli::Connection;
-use crate::output::{self, Format, Row, bytes, table};
+use crate::output::{self, Format, Row, bytes, disks, table};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -50,8 +50,9 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
             let shards = table(Shard::TITLES, description.shards.iter().map(Row::cells));
             let memory = format_usage(node.load.memory_bytes, node.load.memory_limit);
             let replica_usage = format_usage(replica_bytes, node.load.capacity_bytes);
+            let disk = disks(std::iter::once((node.name.as_str(), node.load.disk)));
             output::line(&format!(
-                "{head}\n\nMemory: {memory}\nReplicas: {replica_usage}\n\n{shards}"
+                "{head}{disk}\n\nMemory: {memory}\nReplicas: {replica_usage}\n\n{shards}"
             ))
         }
     }

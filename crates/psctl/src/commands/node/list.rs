@@ -1,7 +1,9 @@
 //! `psctl node list`
 
+use downpour_proto::status::Node;
+
 use crate::cli::Connection;
-use crate::output::{self, Format};
+use crate::output::{self, Format, Row, disks, table};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -14,5 +16,13 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
-    output::list(format, &args.connection.cluster().await?.nodes)
+    let nodes = args.connection.cluster().await?.nodes;
+    match format {
+        Format::Json => output::json(&nodes),
+        Format::Table => {
+            let servers = table(Node::TITLES, nodes.iter().map(Row::cells));
+            let disks = disks(nodes.iter().map(|node| (node.name.as_str(), node.load.disk)));
+            output::line(&format!("{servers}{disks}"))
+        }
+    }
 }
