@@ -47,6 +47,9 @@ def connect(
     *,
     timeout: float = 30.0,
     servers: int = 1,
+    server_memory: int | str | None = None,
+    disk: _check.Path | None = None,
+    disk_limit: int | str | None = None,
     tls_dir: _check.Path | None = None,
 ) -> "Cluster":
     """Connects to a cluster, or starts one on this machine.
@@ -66,6 +69,12 @@ def connect(
             environment variable `DOWNPOUR_COORDINATORS`, and without it a new local cluster.
         timeout: The seconds to wait for the coordinators, and for servers when a job is created.
         servers: The number of parameter servers, if a local cluster is started.
+        server_memory: The memory limit of each of those servers, in bytes or as "20GiB". Default:
+            none, or with `disk` an equal part of half of this machine's memory.
+        disk: A directory on a local SSD, where those servers keep the rows that do not fit into
+            their memory (docs/guides/rows-on-disk.md). Default: `DOWNPOUR_DISK`, or none.
+        disk_limit: The space that each of them may use there, in bytes or as "500GB". Default: an
+            equal part of 90% of the free space.
         tls_dir: The directory with `ca.crt`, `tls.crt` and `tls.key` for mutual TLS
             (docs/guides/security.md). Default: `DOWNPOUR_TLS_DIR`. A local cluster has no TLS.
 
@@ -73,12 +82,22 @@ def connect(
         ClusterTimeoutError: No coordinator responded in time.
         UsageError: There is no address, and this is one of several workers that cannot share a
             local cluster (docs/guides/launchers.md). The TLS files are invalid, or another open
-            connection of this process uses other ones.
+            connection of this process uses other ones. A size is invalid, or `disk` is unusable.
     """
     timeout = _check.number("timeout", timeout, 0.001, 1e9)
     servers = _check.integer("servers", servers, 1, 64)
     address = _check.address("address", address)
+    server_memory = _check.optional_size("server_memory", server_memory)
+    disk = None if disk is None else _check.path("disk", disk)
+    disk_limit = _check.optional_size("disk_limit", disk_limit)
+    limits = (server_memory, disk, disk_limit)
     is_local = address is None
+    if not is_local and any(limits):
+        _log.warning(
+            "server_memory, disk and disk_limit do not apply to the cluster at %s, which is "
+            "already running; set them where its servers start, as with `psctl local --disk`",
+            address,
+        )
     if tls_dir is None:
         tls_dir = None if is_local else os.environ.get("DOWNPOUR_TLS_DIR") or None
     elif is_local:
@@ -89,7 +108,7 @@ def connect(
 
         def start() -> str:
             nonlocal dashboard
-            local = _native.LocalCluster(LAUNCHER, servers)
+            local = _native.LocalCluster(LAUNCHER, servers, *limits)
             resources.callback(local.stop)
             resources.push(lambda kind, error, traceback: _save_after_a_stop(local, error))
             dashboard = local.dashboard

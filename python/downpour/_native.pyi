@@ -234,7 +234,14 @@ def install_tls(dir: str | None) -> None: ...
 
 @final
 class LocalCluster:
-    def __new__(cls, launcher: Sequence[str], servers: int) -> LocalCluster: ...
+    def __new__(
+        cls,
+        launcher: Sequence[str],
+        servers: int,
+        server_memory: str | None = None,
+        disk: str | None = None,
+        disk_limit: str | None = None,
+    ) -> LocalCluster: ...
     @property
     def address(self) -> str: ...
     @property

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use downpour_core::model::storage::parse_size;
 use downpour_engine::options::JobOptions;
 use downpour_engine::{self as engine, CancellationToken, Result};
 use downpour_local as local;
@@ -37,7 +38,17 @@ pub(crate) struct LocalCluster {
 #[pymethods]
 impl LocalCluster {
     #[new]
-    fn new(py: Python<'_>, launcher: Vec<OsString>, servers: usize) -> PyResult<Self> {
+    #[pyo3(signature = (launcher, servers, server_memory = None, disk = None, disk_limit = None))]
+    fn new(
+        py: Python<'_>,
+        launcher: Vec<OsString>,
+        servers: usize,
+        server_memory: Option<String>,
+        disk: Option<PathBuf>,
+        disk_limit: Option<String>,
+    ) -> PyResult<Self> {
+        let limits = server_limits(servers, server_memory, disk, disk_limit);
+        let limits = limits.map_err(|problem| exception(py, "UsageError", problem))?;
         local::set_launcher(launcher);
         let options = local::Options {
             coordinators: 1,
@@ -45,7 +56,7 @@ impl LocalCluster {
             dashboard: true,
             supervised: true,
             // Pulls and pushes can wait while the program computes, but its device cannot.
-            server_args: vec!["--data-nice=5".into()],
+            server_args: [vec!["--data-nice=5".into()], limits.server_args()].concat(),
             ..local::Options::default()
         };
         let interrupt = options.interrupt.clone();
@@ -80,6 +91,33 @@ impl LocalCluster {
             Ok(())
         })
     }
+}
+
+/// Returns the limits of each of `servers` servers, or what is wrong with the arguments.
+fn server_limits(
+    servers: usize,
+    server_memory: Option<String>,
+    disk: Option<PathBuf>,
+    disk_limit: Option<String>,
+) -> std::result::Result<local::Limits, String> {
+    let parse_memory = |text: String| {
+        let size = parse_size(&text).filter(|&size| size >= local::SERVER_BYTES_MIN);
+        size.ok_or_else(|| format!("server_memory must be a size from \"128MiB\", got {text:?}"))
+    };
+    let parse_disk = |text: String| {
+        let size = parse_size(&text);
+        size.ok_or_else(|| format!("disk_limit must be a size such as \"500GB\", got {text:?}"))
+    };
+    let limits = local::Limits {
+        memory_bytes: server_memory.map(parse_memory).transpose()?,
+        disk,
+        disk_bytes: disk_limit.map(parse_disk).transpose()?,
+    };
+    let mut limits = limits.or_env().map_err(|error| format!("{error:#}"))?;
+    for warning in limits.divide(servers as u64).map_err(|error| format!("{error:#}"))? {
+        tracing::warn!("{warning}");
+    }
+    Ok(limits)
 }
 
 fn seconds(timeout: f64) -> Result<Duration> {

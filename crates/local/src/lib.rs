@@ -43,6 +43,7 @@ pub mod certs;
 pub mod control;
 mod error;
 mod group;
+mod limits;
 mod ports;
 mod probe;
 mod process;
@@ -59,6 +60,7 @@ pub mod workers;
 
 pub use binaries::{binary, find_executable, own_command, set_launcher};
 pub use error::Error;
+pub use limits::{Limits, SERVER_BYTES_MIN};
 use ports::Port;
 pub use ports::free_port;
 use process::Program;

@@ -1,7 +1,7 @@
 //! The processes that one node contributes to the cluster of `psctl run`.
 
 use crate::certs::Authority;
-use crate::{Error, LocalCluster, Secret, ports, strings};
+use crate::{Error, Limits, LocalCluster, Secret, ports, strings};
 
 /// A node's place in a cluster of several machines.
 #[derive(Clone, Debug)]
@@ -16,8 +16,8 @@ pub struct Share {
     pub listen: String,
     /// The host at which other nodes reach this one's server.
     pub host: String,
-    /// The memory limit of the server, in bytes.
-    pub memory_bytes: u64,
+    /// The memory and the disk of the server.
+    pub limits: Limits,
 }
 
 impl LocalCluster {
@@ -29,7 +29,7 @@ impl LocalCluster {
 
     /// Gives a cluster without processes those of a node, and does not start them.
     pub fn add_share(&mut self, share: Share) -> Result<(), Error> {
-        let Share { rank, coordinators, coordinator_port, listen, host, memory_bytes } = share;
+        let Share { rank, coordinators, coordinator_port, listen, host, limits } = share;
         let (coordinator_http, server_http) = self.two_addresses()?;
         if let Some(port) = coordinator_port {
             // No operator watches a run, so it must not wait forever for the last replica.
@@ -42,7 +42,7 @@ impl LocalCluster {
         self.advertise = coordinators;
         // Several nodes may be on one machine, which must not get both replicas of a shard.
         let zone = host.replace([':', '[', ']'], "-");
-        self.server_args = strings(&["--zone", &zone, "--memory-limit", &memory_bytes.to_string()]);
+        self.server_args = [strings(&["--zone", &zone]), limits.server_args()].concat();
         let port = ports::free(1)?.remove(0);
         let at = |host: &str| format!("{host}:{}", port.number);
         self.servers.push(self.ps(rank, Some(&at(&host)), &at(&listen), &server_http)?);

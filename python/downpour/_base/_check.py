@@ -96,6 +96,13 @@ def optional_integer(name: str, value: object, low: int = 0, high: int = 2**31) 
     return None if value is None else integer(name, value, low, high)
 
 
+def optional_size(name: str, value: object) -> str | None:
+    """Returns a number of bytes, or a size such as "2GiB", as text for the native module."""
+    if value is None or isinstance(value, str):
+        return value
+    return str(integer(name, value, 1, 2**63 - 1))
+
+
 def optional_fraction(name: str, value: float | None) -> float | None:
     return None if value is None else number(name, value, 0, 1)
 

@@ -21,12 +21,14 @@ use crate::output::{self, Format, plural};
 
 pub(super) mod display;
 pub(super) mod final_save;
+pub(super) mod limits;
 mod metrics;
 pub(super) mod program;
 pub(super) mod rejected_keys;
 mod report;
 
 use final_save::FinalSave;
+use limits::LimitArgs;
 use program::{Cost, Kind, Placement, Program};
 use report::Report;
 
@@ -62,6 +64,7 @@ the run, except with status 76, which means that it was evicted.
 Examples:
   psctl local --workers 4 -- python train.py --epochs 3
   psctl local --workers 2 --max-restarts 0 -- python train_ddp.py
+  psctl local --disk /mnt/ssd --server-memory 8GiB -- python train.py
   psctl local -- train --model deepfm --schema s.toml --train t.parquet --test e.parquet
   psctl local --servers 4 --workers 4 --dir run1 -- train --config run.toml
   psctl local -- evaluate --checkpoint /tmp/checkpoints --data e.parquet
@@ -70,7 +73,8 @@ Examples:
 
 psctl prints the address of the cluster's dashboard, which runs on a free loopback port.
 
-To change the number of servers while the cluster runs, use `psctl scale ps COUNT --dir DIR` in another terminal.")]
+To change the number of servers while the cluster runs, use `psctl scale ps COUNT --dir DIR` in another terminal. \
+A new server gets the same limits on memory and disk as each of the others.")]
 pub(crate) struct Args {
     /// Number of coordinators
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=5))]
@@ -84,6 +88,8 @@ pub(crate) struct Args {
     /// Replicas per shard, including the primary; reduced to --servers if that is lower
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=3))]
     pub(crate) replicas: u16,
+    #[command(flatten)]
+    limits: LimitArgs,
     /// Directory for logs, metrics and data, kept after exit; must be empty or not exist [default:
     /// a temporary directory]
     #[arg(long, value_name = "DIR")]
@@ -119,6 +125,7 @@ impl Args {
 
 pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let program = Program::find(&args)?;
+    let limits = limits::divide(args.limits.requested()?, args.servers.into())?;
     let started = Instant::now();
     let interrupt = Interrupt::on_signals().context("cannot install signal handlers")?;
     let options = Options {
@@ -126,6 +133,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         servers: args.servers.into(),
         bin_dir: args.bin_dir.clone(),
         dir: args.dir.clone(),
+        server_args: limits.server_args(),
         dashboard: true,
         ready_timeout: args.ready_timeout,
         tls: args.tls,

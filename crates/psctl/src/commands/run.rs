@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use downpour_local::rendezvous::{self, Outcome, Phase, Rendezvous};
-use downpour_local::{Error, Interrupt, LocalCluster, Options, RunRecord, Secret, Share, stop_all};
+use downpour_local::{
+    Error, Interrupt, Limits, LocalCluster, LocalRank, Options, RunRecord, Secret, Share, stop_all,
+};
 use downpour_proto::access::Role;
 use downpour_proto::transport::tls;
 
 use super::local::final_save::FinalSave;
+use super::local::limits::{self, LimitArgs};
 use super::local::program::{Placement, Program, restart};
 use super::local::{POLL_INTERVAL, STOP_TIMEOUT, display, rejected_keys};
 use crate::cli::Exit;
@@ -71,9 +74,8 @@ pub(crate) struct Args {
     /// Default replicas per shard, including the primary; reduced to the number of nodes
     #[arg(long, value_name = "COUNT", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=3))]
     replicas: u16,
-    /// Memory limit of this node's parameter server, such as 20GiB [default: half of the node's]
-    #[arg(long, value_name = "SIZE", value_parser = memory::parse)]
-    server_memory: Option<u64>,
+    #[command(flatten)]
+    limits: LimitArgs,
     /// How long to wait for a node to arrive, or to return
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -113,7 +115,7 @@ fn take_part(args: &Args, format: Format) -> anyhow::Result<Outcome> {
         Program::user(&args.command[0], &args.command[1..], args.workers, args.max_restarts)?;
     let allocation = Allocation::new(args).map_err(|error| Exit::Usage(error.to_string()))?;
     let Allocation { rank, size, port, .. } = allocation;
-    let memory_bytes = memory::for_server(args.server_memory, args.workers)?;
+    let limits = server_limits(args)?;
     let secret = if size.nodes == 1 {
         Secret::random()?
     } else {
@@ -166,7 +168,7 @@ fn take_part(args: &Args, format: Format) -> anyhow::Result<Outcome> {
         coordinator_port: is_hub.then(|| port + COORDINATOR_PORTS + rank),
         listen,
         host,
-        memory_bytes,
+        limits,
     })?;
     let placement = Placement {
         node: rank,
@@ -182,6 +184,14 @@ fn take_part(args: &Args, format: Format) -> anyhow::Result<Outcome> {
         node.fail(&error);
     }
     Ok(node.stop(cluster, record))
+}
+
+fn server_limits(args: &Args) -> anyhow::Result<Limits> {
+    let mut requested = args.limits.requested()?;
+    // A server with a disk fills its memory, so the nodes on one machine must divide it.
+    let servers = if requested.disk.is_some() { LocalRank::from_env()?.count.into() } else { 1 };
+    requested.memory_bytes = memory::for_server(args.limits.server_memory, args.workers, servers)?;
+    limits::divide(requested, servers)
 }
 
 /// Returns the outcome of the run that this node has missed, or else why it has found no others.

@@ -3,38 +3,35 @@
 use std::env;
 
 use anyhow::ensure;
-use downpour_core::model::storage::Storage;
+use downpour_local::SERVER_BYTES_MIN;
 use downpour_platform::memory_limit;
 
 use crate::output::{bytes, plural};
 
-const SERVER_BYTES_MIN: u64 = 128 << 20;
 /// Importing PyTorch takes more than this.
 const WORKER_BYTES_MIN: u64 = 256 << 20;
 
-pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
-    let size =
-        Storage::default().with([("max_bytes", text)]).ok().and_then(|parsed| parsed.max_bytes);
-    size.filter(|&size| size >= SERVER_BYTES_MIN)
-        .ok_or("expected a size from 128MiB, such as 20GiB")
-}
-
-/// Returns the server's limit in bytes, or 0 for none.
-pub(super) fn for_server(requested: Option<u64>, workers: u16) -> anyhow::Result<u64> {
+/// Returns the limit in bytes of one of the `servers` on this machine, if it is known.
+pub(super) fn for_server(
+    requested: Option<u64>,
+    workers: u16,
+    servers: u64,
+) -> anyhow::Result<Option<u64>> {
     let Some(total) = [memory_limit(), of_slurm()].into_iter().flatten().min() else {
-        return Ok(requested.unwrap_or(0));
+        return Ok(requested);
     };
     let left = total.saturating_sub(u64::from(workers) * WORKER_BYTES_MIN);
-    let server = requested.unwrap_or_else(|| (total / 2).min(left).max(SERVER_BYTES_MIN));
+    let server = requested.unwrap_or_else(|| (total / 2 / servers).min(left).max(SERVER_BYTES_MIN));
     ensure!(
         server <= left,
         "this node has {} of memory, which is too little for a server of {} and {}; ask the \
-         scheduler for more, or lower --server-memory or --workers",
+         scheduler for more, or lower --server-memory or --workers. With --disk, a server needs \
+         memory for only a part of its rows",
         bytes(total),
         bytes(server),
         plural(workers, "worker")
     );
-    Ok(server)
+    Ok(Some(server))
 }
 
 /// Not every site enforces an allocation with a cgroup.
