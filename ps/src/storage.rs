@@ -1,11 +1,13 @@
-//! In-memory storage: embedding tables, dense blocks, log records and snapshots.
+//! Storage: embedding tables, dense blocks, log records and snapshots.
 
 pub(crate) mod admission;
 pub(crate) mod allocator;
 pub(crate) mod arena;
 pub(crate) mod attachments;
 pub(crate) mod averaging;
+pub(crate) mod cold;
 pub(crate) mod dense;
+pub mod disk;
 pub(crate) mod index;
 pub(crate) mod interner;
 pub(crate) mod memory;

@@ -91,11 +91,17 @@ pub enum Bug {
     ApplyOverflow,
     /// A worker that hands its tasks over counts as a failure of their rows.
     CountStops,
+    /// A row from the disk is installed although it has changed since the read.
+    InstallStaleRow,
+    /// A snapshot loses a row that moves to the disk before the snapshot has reached it.
+    SnapshotMissesSpilledRow,
+    /// A row from the disk is used without comparing its checksum.
+    IgnoreRowChecksum,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 42] = [
+    pub const ALL: [(&'static str, Bug); 45] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -138,6 +144,9 @@ impl Bug {
         ("ignore-roster", Bug::IgnoreRoster),
         ("apply-overflow", Bug::ApplyOverflow),
         ("count-stops", Bug::CountStops),
+        ("install-stale-row", Bug::InstallStaleRow),
+        ("snapshot-misses-spilled-row", Bug::SnapshotMissesSpilledRow),
+        ("ignore-row-checksum", Bug::IgnoreRowChecksum),
     ];
 }
 

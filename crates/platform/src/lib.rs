@@ -78,8 +78,8 @@ pub trait Platform: Sync {
     /// Hints that a file's modified pages should be written, and its others evicted from the cache.
     fn evict_file(&self, _file: &File) {}
 
-    /// Opens `file` again for reads that bypass the page cache, if its file system has those. They
-    /// must be aligned to [`BLOCK_BYTES`].
+    /// Opens `file` again to bypass the page cache, if its file system can. Reads and writes must
+    /// then be aligned to [`BLOCK_BYTES`].
     fn reopen_uncached(&self, _file: &File) -> Option<File> {
         None
     }

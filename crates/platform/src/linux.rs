@@ -15,7 +15,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use rustix::fs::{Advice, Mode, fadvise, fchmod};
+use rustix::fs::{Advice, Mode, OFlags, fadvise, fchmod, fcntl_getfl};
 use rustix::net::sockopt::{set_socket_reuseaddr, set_tcp_user_timeout};
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with,
@@ -75,7 +75,8 @@ impl Platform for Linux {
     fn reopen_uncached(&self, file: &File) -> Option<File> {
         // This path also reaches a file that has no name.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        File::options().read(true).custom_flags(libc::O_DIRECT).open(path).ok()
+        let is_writable = fcntl_getfl(file).ok()?.contains(OFlags::RDWR);
+        File::options().read(true).write(is_writable).custom_flags(libc::O_DIRECT).open(path).ok()
     }
 
     #[cfg(target_env = "gnu")]

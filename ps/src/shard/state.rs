@@ -10,6 +10,7 @@ mod digest;
 mod eviction;
 mod optimizer_state;
 mod redefine;
+mod residency;
 mod resolve;
 mod restore;
 mod rounds;
@@ -46,6 +47,7 @@ use crate::storage::attachments::Attachments;
 use crate::storage::averaging::Averaging;
 pub use crate::storage::averaging::Version;
 use crate::storage::dense::{Dense, Partition};
+use crate::storage::disk::Damage;
 use crate::storage::interner::Interner;
 use crate::storage::record::{Body, Change, Push, Record, Update};
 use crate::storage::rounds::Contributions;
@@ -96,6 +98,10 @@ pub struct ShardState {
     /// See [`ShardState::reserved_bytes`].
     reserved_bytes: u64,
     pub(super) snapshots: Snapshots,
+    /// Whether a table has been asked to spill, and the one that was asked first last time.
+    has_spilled: bool,
+    first_spilled: usize,
+    damage: Damage,
 }
 
 #[derive(Debug)]
@@ -193,6 +199,9 @@ impl ShardState {
             averaging: Averaging::default(),
             reserved_bytes: 0,
             snapshots: Snapshots::default(),
+            has_spilled: false,
+            first_spilled: 0,
+            damage: Damage::default(),
         }
     }
 
@@ -404,13 +413,15 @@ impl ShardState {
     /// exhausted, always returns the end chunk.
     ///
     /// # Errors
-    /// Fails if the snapshot was closed.
+    /// Fails if the snapshot was closed, or if the state is [damaged](ShardState::damage).
     pub fn read_snapshot(
         &mut self,
         id: SnapshotId,
         bytes_max: usize,
     ) -> Result<Chunk, SnapshotClosed> {
-        self.snapshots.read(id, bytes_max, &mut SnapshotParameters(&mut self.variables))
+        let chunk =
+            self.snapshots.read(id, bytes_max, &mut SnapshotParameters(&mut self.variables));
+        if self.damage().is_some() { Err(SnapshotClosed) } else { chunk }
     }
 
     /// Closes a snapshot and frees the data saved for it.

@@ -100,7 +100,7 @@ impl Arena {
     /// Adds a row with arbitrary contents and returns its number.
     ///
     /// # Panics
-    /// Panics when the row numbers are exhausted, at about 2^32 rows.
+    /// Panics when the row numbers are exhausted, at about 2^31 rows.
     pub(crate) fn push(&mut self) -> u32 {
         let row_bytes = self.row_bytes();
         // A new slab may have room for no more rows than the small one that it replaces.
@@ -113,11 +113,11 @@ impl Arena {
         let row = last << self.offset_bits | rows.len();
         rows.len += 1;
         self.len += 1;
-        // The highest number is reserved, because the index uses it for "none".
+        // The index uses the highest bit for cold rows, and the highest number for "none".
         u32::try_from(row)
             .ok()
-            .filter(|&row| row < u32::MAX)
-            .expect("a table has fewer than 2^32 rows per shard")
+            .filter(|&row| row < u32::MAX / 2)
+            .expect("a table has fewer than 2^31 rows per shard")
     }
 
     #[inline(never)]
@@ -161,6 +161,14 @@ impl Arena {
         self.len -= 1;
         if let Some(empty) = self.slabs.pop_if(|last| last.len == 0) {
             self.bytes -= self.spare.replace(empty.slab).map_or(0, |dropped| dropped.bytes());
+        }
+    }
+
+    /// Calls `each` with every whole row in allocation order, and frees each slab after its rows.
+    pub(crate) fn drain(self, mut each: impl FnMut(&[u32])) {
+        let stride = self.stride();
+        for rows in self.slabs {
+            rows.slab.words().chunks_exact(stride).take(rows.len()).for_each(&mut each);
         }
     }
 
@@ -208,9 +216,7 @@ impl Arena {
     /// Returns the header and the floats of a row, mutably.
     #[inline]
     pub(crate) fn row_mut(&mut self, row: u32) -> (&mut [u32], &mut [f32]) {
-        let ((slab, offset), stride) = (split(row, self.offset_bits), self.stride());
-        let words = &mut self.slabs[slab].slab.words_mut()[offset * stride..][..stride];
-        let (header, floats) = words.split_at_mut(HEADER_WORDS);
+        let (header, floats) = self.words_mut(row).split_at_mut(HEADER_WORDS);
         (header, bytemuck::cast_slice_mut(floats))
     }
 
@@ -238,8 +244,23 @@ impl Arena {
         Prefetcher::best().range(self.slabs.as_ptr(), self.slabs.len().min(PREFETCH_SLABS_MAX));
     }
 
+    /// Returns the index of a row's slab, and its offset there.
     #[inline]
-    fn words(&self, row: u32) -> &[u32] {
+    pub(crate) fn slab_and_offset(&self, row: u32) -> (usize, usize) {
+        split(row, self.offset_bits)
+    }
+
+    /// Returns a whole row, mutably.
+    #[inline]
+    pub(crate) fn words_mut(&mut self, row: u32) -> &mut [u32] {
+        let (slab, offset) = split(row, self.offset_bits);
+        let stride = self.stride();
+        &mut self.slabs[slab].slab.words_mut()[offset * stride..][..stride]
+    }
+
+    /// Returns a whole row: its header and its floats.
+    #[inline]
+    pub(crate) fn words(&self, row: u32) -> &[u32] {
         let (slab, offset) = split(row, self.offset_bits);
         &self.slabs[slab].slab.words()[offset * self.stride()..][..self.stride()]
     }
@@ -259,7 +280,7 @@ fn split(row: u32, offset_bits: u32) -> (usize, usize) {
 }
 
 #[inline]
-fn key_of(header: &[u32]) -> u64 {
+pub(crate) fn key_of(header: &[u32]) -> u64 {
     u64::from(header[0]) | u64::from(header[1]) << 32
 }
 

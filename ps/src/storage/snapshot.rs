@@ -7,11 +7,15 @@
 //! cursor skips it. Each row and block is therefore returned exactly once, with its value at the
 //! snapshot's LSN. A row is also saved before it is evicted, or moved behind the cursor.
 //!
+//! A row that is cold when the snapshot opens, or that is spilled ahead of the cursor, is *pinned*
+//! in its segment instead. The reader takes those last, in the order of the file.
+//!
 //! **Cost.** Without an open snapshot, a push pays one branch per batch. With one, it pays a
 //! comparison per row and a copy of each row that is written ahead of the cursor. Saved data is
 //! bounded like the shard's log; beyond that limit, pushes get a retryable error.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use downpour_core::id::{Lsn, PrimaryEpoch, SessionId, VariableId};
@@ -28,9 +32,11 @@ use downpour_proto::v1;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use thiserror::Error;
 
-use crate::storage::arena::{Arena, HEADER_WORDS, stamp_of};
+use crate::storage::arena::{Arena, HEADER_WORDS, key_of, stamp_of};
 use crate::storage::attachments::Attachments;
 use crate::storage::averaging::LeadsSnapshot;
+use crate::storage::cold::{Cold, Pins};
+use crate::storage::disk::{Purpose, Read, Segment};
 use crate::storage::rounds::{self, Contributions};
 
 /// Maximum number of session states per chunk. Each has at most
@@ -50,6 +56,11 @@ impl SnapshotId {
     #[must_use]
     pub fn number(self) -> u64 {
         self.0
+    }
+
+    #[cfg(test)]
+    pub(crate) fn for_test() -> Self {
+        Self(1)
     }
 }
 
@@ -90,6 +101,40 @@ struct RowSnapshot {
     /// The row at which counting resumes, and the number of rows counted so far.
     uncounted: u32,
     rows: u64,
+    /// `None` until a row of the snapshot is cold.
+    pins: Option<Pins>,
+    /// The keys of the hot rows that have come from the disk unchanged, and so are not the cursor's
+    /// to return.
+    loaded: BTreeSet<u64>,
+}
+
+impl RowSnapshot {
+    /// Returns true if the cursor is responsible for the hot row with this header.
+    #[inline]
+    fn owns(&self, header: &[u32]) -> bool {
+        self.range.contains(row_lsn(header)) && !self.loaded.contains(&key_of(header))
+    }
+
+    /// Takes a hot row that is about to change or to leave from the cursor. Returns true if the
+    /// reader still needs it.
+    #[inline]
+    fn take(&mut self, header: &[u32], row: u32) -> bool {
+        let is_needed = self.range.contains(row_lsn(header))
+            && !self.loaded.remove(&key_of(header))
+            && row >= self.next;
+        self.rows += u64::from(is_needed && row >= self.uncounted);
+        is_needed
+    }
+
+    /// Appends pinned rows to `out`. Waits for the disk only if `may_wait`.
+    fn read_pinned(&mut self, may_wait: bool, bytes_max: usize, out: &mut RowsOut) -> bool {
+        let Some(pins) = &mut self.pins else { return true };
+        if may_wait {
+            pins.load(bytes_max);
+        }
+        while out.bytes() < bytes_max && pins.pop(|row| out.put_whole(row)) {}
+        pins.is_empty()
+    }
 }
 
 impl RowSnapshots {
@@ -97,11 +142,57 @@ impl RowSnapshots {
         self.0.is_empty()
     }
 
-    pub(crate) fn open(&mut self, range: SnapshotRange, end: u32, rows: u64) {
+    pub(crate) fn open(&mut self, range: SnapshotRange, hot: &Arena, cold: Option<&Cold>) {
+        let end = hot.end();
         // A full snapshot has all of the table's rows.
-        let (uncounted, rows) = if range.newer_than == Lsn::ZERO { (end, rows) } else { (0, 0) };
+        let is_full = range.newer_than == Lsn::ZERO;
+        let (uncounted, hot_rows) = if is_full { (end, hot.len() as u64) } else { (0, 0) };
+        let pins = cold.map(|cold| cold.pin(|header| range.contains(row_lsn(header))));
+        let rows = hot_rows + pins.as_ref().map_or(0, Pins::rows);
+        let saved = Vec::new();
+        let loaded = BTreeSet::new();
         self.0.reserve_exact(1);
-        self.0.push(RowSnapshot { range, next: 0, end, saved: Vec::new(), uncounted, rows });
+        self.0.push(RowSnapshot { range, next: 0, end, saved, uncounted, rows, pins, loaded });
+    }
+
+    /// Returns the reads that the next `bytes` bytes of a snapshot's pinned rows need.
+    pub(crate) fn plan(&self, id: SnapshotId, bytes: usize) -> Vec<Read> {
+        let snapshot = self.0.iter().find(|snapshot| snapshot.range.id == id);
+        let pins = snapshot.and_then(|snapshot| snapshot.pins.as_ref());
+        pins.map_or_else(Vec::new, |pins| pins.plan(Purpose::Snapshot(id.0), bytes))
+    }
+
+    /// Gives the result of such a read to the snapshot with this number.
+    pub(crate) fn install(&mut self, number: u64, read: Read) {
+        let snapshot = self.0.iter_mut().find(|snapshot| snapshot.range.id.0 == number);
+        if let Some(pins) = snapshot.and_then(|snapshot| snapshot.pins.as_mut()) {
+            pins.install(read);
+        }
+    }
+
+    /// Pins a hot row in its new segment and slot, for each snapshot that still needs it.
+    pub(crate) fn before_spill(
+        &mut self,
+        arena: &Arena,
+        row: u32,
+        cold: &Cold,
+        (segment, slot): (&Arc<Segment>, usize),
+    ) {
+        for snapshot in &mut self.0 {
+            if snapshot.take(arena.header(row), row) && !planted(Bug::SnapshotMissesSpilledRow) {
+                let new_pins = || Pins::new(&cold.damage, cold.stride());
+                snapshot.pins.get_or_insert_with(new_pins).add_row(segment, slot);
+            }
+        }
+    }
+
+    /// Hides a row that has just become hot from the cursors.
+    pub(crate) fn after_load(&mut self, header: &[u32]) {
+        for snapshot in &mut self.0 {
+            if snapshot.next != u32::MAX && snapshot.range.contains(row_lsn(header)) {
+                snapshot.loaded.insert(key_of(header));
+            }
+        }
     }
 
     /// Continues to count the rows of a snapshot that has not been read yet. Returns their number
@@ -117,7 +208,7 @@ impl RowSnapshots {
                 snapshot.uncounted = row;
                 return None;
             }
-            snapshot.rows += u64::from(snapshot.range.contains(row_lsn(arena.header(row))));
+            snapshot.rows += u64::from(snapshot.owns(arena.header(row)));
         }
         snapshot.uncounted = end;
         Some(snapshot.rows)
@@ -138,8 +229,7 @@ impl RowSnapshots {
     pub(crate) fn before_write(&mut self, arena: &Arena, row: u32) {
         let header = arena.header(row);
         for snapshot in &mut self.0 {
-            if row >= snapshot.next && snapshot.range.contains(row_lsn(header)) {
-                snapshot.rows += u64::from(row >= snapshot.uncounted);
+            if snapshot.take(header, row) {
                 snapshot.saved.extend_from_slice(header);
                 snapshot.saved.extend_from_slice(bytemuck::cast_slice(arena.floats(row)));
                 if planted(Bug::TornSnapshotSlots)
@@ -158,7 +248,7 @@ impl RowSnapshots {
         let header = arena.header(from);
         for snapshot in &mut self.0 {
             let crosses = |cursor| to < cursor && cursor <= from;
-            let belongs = snapshot.range.contains(row_lsn(header));
+            let belongs = snapshot.owns(header);
             snapshot.rows += u64::from(belongs && crosses(snapshot.uncounted));
             if belongs && crosses(snapshot.next) {
                 snapshot.saved.extend_from_slice(header);
@@ -179,6 +269,8 @@ impl RowSnapshots {
             return true;
         };
         let stride = HEADER_WORDS + arena.width();
+        // The host can plan the reads of a table only once its turn has come.
+        let may_wait = snapshot.next == u32::MAX && snapshot.saved.is_empty();
         while out.bytes() < bytes_max && !snapshot.saved.is_empty() {
             let mut row = snapshot.saved.split_off(snapshot.saved.len() - stride);
             if planted(Bug::TornSnapshotSlots)
@@ -187,7 +279,7 @@ impl RowSnapshots {
             {
                 *slot = arena.floats(*slot).last().map_or(0, |slot| slot.to_bits());
             }
-            out.put(&row[..HEADER_WORDS], bytemuck::cast_slice(&row[HEADER_WORDS..]));
+            out.put_whole(&row);
         }
         if snapshot.saved.is_empty() {
             // Release the excess capacity, which may never be needed again.
@@ -202,12 +294,13 @@ impl RowSnapshots {
                 return false;
             }
             let header = arena.header(row);
-            if snapshot.range.contains(row_lsn(header)) {
+            if snapshot.owns(header) {
                 out.put(header, arena.floats(row));
             }
         }
         snapshot.next = u32::MAX;
-        snapshot.saved.is_empty()
+        snapshot.loaded.clear();
+        snapshot.saved.is_empty() && snapshot.read_pinned(may_wait, bytes_max, out)
     }
 }
 
@@ -242,6 +335,10 @@ impl RowsOut {
 
     fn bytes(&self) -> usize {
         self.keys.len() + self.lsns.len() + self.floats.len()
+    }
+
+    fn put_whole(&mut self, row: &[u32]) {
+        self.put(&row[..HEADER_WORDS], bytemuck::cast_slice(&row[HEADER_WORDS..]));
     }
 
     fn put(&mut self, header: &[u32], floats: &[f32]) {
@@ -385,6 +482,12 @@ impl Snapshots {
 
     pub(crate) fn close(&mut self, id: SnapshotId) {
         self.open.retain(|snapshot| snapshot.range.id != id);
+    }
+
+    /// Returns the first variable that a snapshot has not read completely.
+    pub(crate) fn next_variable(&self, id: SnapshotId) -> Option<VariableId> {
+        let snapshot = self.open.iter().find(|snapshot| snapshot.range.id == id)?;
+        (snapshot.read < snapshot.variables).then_some(VariableId(snapshot.read + 1))
     }
 
     /// Drops what only a learner needs from a snapshot: the attachments and the leads.

@@ -4,6 +4,8 @@
 //! updated together (docs/internals/protocol.md 2.4) and move only to fill the gap of an evicted
 //! row. The [`Index`] stores only row numbers, and keys are compared in the rows themselves.
 //!
+//! On a server with a disk, rarely used rows are [`Cold`] instead, in the same index.
+//!
 //! A batch is looked up in short passes over all of its keys: get row hints from the index (or, for
 //! a push, from the [`PullCache`]), prefetch the rows, compare their keys, and then use them. This
 //! overlaps the memory latencies, which accounts for most of the throughput.
@@ -13,9 +15,12 @@
 
 mod assignment;
 mod eviction;
+mod residency;
 mod row_hints;
 mod settings;
 mod stale;
+#[cfg(test)]
+mod tests;
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
@@ -40,7 +45,10 @@ use settings::Settings;
 pub(crate) use settings::TableConfig;
 pub(crate) use stale::StaleRows;
 
-use crate::storage::arena::{Arena, ArenaRef, Batch, HEADER_WORDS, put_key, put_stamp, stamp_of};
+use crate::storage::arena::{
+    Arena, ArenaRef, Batch, HEADER_WORDS, key_of, put_key, put_stamp, stamp_of,
+};
+use crate::storage::cold::{Cold, Headers, is_cold};
 use crate::storage::index::{BATCH, Index, NONE};
 use crate::storage::pool::LINE_WORDS;
 use crate::storage::pull_cache::PullCache;
@@ -54,7 +62,10 @@ const SMALL_TABLE_ROWS: u64 = 1024;
 pub(crate) struct Table {
     settings: Arc<Settings>,
     index: Index,
+    /// The hot rows.
     arena: Arena,
+    /// `None` until the table has been asked to spill.
+    cold: Option<Box<Cold>>,
     snapshots: RowSnapshots,
     pull_cache: RefCell<PullCache>,
     /// Whether this replica has applied a gradient since the last time mark. Imports do not count,
@@ -72,6 +83,7 @@ impl Table {
         Table {
             index: Index::default(),
             arena: Arena::new(settings.layout.words()),
+            cold: None,
             settings,
             snapshots: RowSnapshots::default(),
             pull_cache: RefCell::default(),
@@ -104,32 +116,39 @@ impl Table {
         if !resets && layout == old_layout {
             return false;
         }
-        let old = self.take_rows();
+        // The snapshots would keep the old segments until all new ones are written.
+        self.snapshots = RowSnapshots::default();
+        let (old_hot, old_cold) = self.take_rows();
         let mut values = vec![0.0; old_layout.values().max(layout.values())];
-        for from in old.numbers() {
-            old_layout.decode(old.floats(from), &mut values[..old_layout.values()]);
+        let mut add = |table: &mut Self, old: &[u32]| {
+            let floats = bytemuck::cast_slice(&old[HEADER_WORDS..]);
+            old_layout.decode(floats, &mut values[..old_layout.values()]);
             let updates = if old_layout.counted { values[old_layout.floats] } else { 0.0 };
             if resets {
                 optimizer.init_state(&mut values[dim..layout.floats]);
             }
             values[layout.floats..].fill(updates);
-            let row = self.add(old.key(from));
-            let words =
-                self.restamp(row, RowStamp::new(lsn, stamp_of(old.header(from)).is_imported()));
+            let row = table.add(key_of(old));
+            let words = table.restamp(row, RowStamp::new(lsn, stamp_of(old).is_imported()));
             layout.encode(&values[..layout.values()], words);
+            row
+        };
+        old_hot.drain(|old| _ = add(self, old));
+        if let Some(old_cold) = old_cold {
+            self.rewrite_cold(*old_cold, add);
         }
         true
     }
 
     /// Removes all rows, without recording an eviction.
-    pub(crate) fn take_rows(&mut self) -> Arena {
+    pub(crate) fn take_rows(&mut self) -> (Arena, Option<Box<Cold>>) {
         (self.index, self.pull_cache) = Default::default();
         if self.lifecycle.is_used() {
             self.lifecycle.imported_rows = 0;
         }
         let mut arena = Arena::new(self.settings.layout.words());
         arena.has_small_slabs = self.arena.has_small_slabs;
-        std::mem::replace(&mut self.arena, arena)
+        (std::mem::replace(&mut self.arena, arena), self.cold.take())
     }
 
     /// Returns the number of weights per row.
@@ -138,12 +157,13 @@ impl Table {
     }
 
     pub(crate) fn rows(&self) -> u64 {
-        self.arena.len() as u64
+        self.arena.len() as u64 + self.cold_rows()
     }
 
     /// Returns the memory used by the rows, their index and the admission counters, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        (self.arena.bytes() + self.index.bytes() + self.lifecycle.bytes()) as u64
+        let cold = self.cold.as_ref().map_or(0, |cold| cold.bytes());
+        (self.arena.bytes() + cold + self.index.bytes() + self.lifecycle.bytes()) as u64
     }
 
     /// Returns the size of the rows in a snapshot, in bytes.
@@ -153,7 +173,7 @@ impl Table {
     }
 
     /// Appends the weights of `keys` to `out`. A key that was never pushed yields its initial
-    /// values without creating a row. Returns true if every key has a row.
+    /// values without creating a row. Returns true if every key has a hot row.
     pub(crate) fn pull(&self, keys: Keys<'_>, hints: &mut RowHints, out: &mut BytesMut) -> bool {
         out.reserve(keys.len() * self.settings.dim * FLOAT_BYTES);
         if let Some((rows, samples)) = hints.take(keys) {
@@ -186,14 +206,16 @@ impl Table {
         let prefetch_floats = samples.is_none().then_some(self.settings.dim);
         if !self.finder().resolve(&mut batch, keys, rows, prefetch_floats) {
             match samples {
-                Some(samples) => self.put_with_new(&batch, keys, samples, out),
-                None => self.put_with_new(&batch, keys, &mut self.presample(keys, rows), out),
+                Some(samples) => self.put_with_new(&batch, (keys, rows), samples, out),
+                None => {
+                    self.put_with_new(&batch, (keys, rows), &mut self.presample(keys, rows), out)
+                }
             }
             return false;
         }
         match self.settings.dim {
             _ if self.settings.layout.is_packed() => {
-                self.put_with_new(&batch, keys, &mut NormalSamples::default(), out);
+                self.put_with_new(&batch, (keys, rows), &mut NormalSamples::default(), out);
             }
             // A copy of constant length is inlined. For a short row, a call to `memcpy` costs more
             // than the copy.
@@ -208,13 +230,15 @@ impl Table {
     fn put_with_new<const N: usize>(
         &self,
         batch: &Batch<&Arena, N>,
-        keys: Keys<'_>,
+        (keys, rows): (Keys<'_>, &[u32]),
         samples: &mut NormalSamples,
         out: &mut BytesMut,
     ) {
         let mut weights = vec![0.0; self.settings.dim];
-        for (words, key) in batch.floats(self.arena.width()).zip(keys.iter()) {
-            match words {
+        let copies = self.copy_cold(rows, &[]);
+        let mut copies = copies.iter().map(Vec::as_slice);
+        for ((words, key), &row) in batch.floats(self.arena.width()).zip(keys.iter()).zip(rows) {
+            match if is_cold(row) { copies.next() } else { words } {
                 Some(words) if !self.settings.layout.is_packed() => {
                     put_floats(out, &words[..self.settings.dim]);
                     continue;
@@ -226,11 +250,13 @@ impl Table {
         }
     }
 
-    /// Returns the stored form of the row of `key`, if it has one.
-    pub(crate) fn words(&self, key: u64) -> Option<&[f32]> {
-        let row =
-            self.index.find(hash(key, self.settings.salt), |row| self.arena.key(row) == key)?;
-        Some(self.arena.floats(row))
+    /// Returns true if `key` has a row.
+    pub(crate) fn contains(&self, key: u64) -> bool {
+        self.find(key).is_some()
+    }
+
+    fn find(&self, key: u64) -> Option<u32> {
+        self.finder().find(&self.arena, key)
     }
 
     /// Appends the optimizer slots of a row from [`Table::words`], or those of a new row.
@@ -342,7 +368,8 @@ impl Table {
         lsn: Lsn,
     ) -> u64 {
         let seed = self.rounding_seed(lsn);
-        let finder = Finder { index: &self.index, salt: self.settings.salt };
+        let finder =
+            Finder { index: &self.index, cold: self.cold.as_deref(), salt: self.settings.salt };
         let prefetch_floats = samples.is_none().then_some(self.arena.width());
         let mut batch = Batch::<_, N>::new(&mut self.arena);
         if !finder.resolve(&mut batch, keys, rows, prefetch_floats) || !self.snapshots.is_empty() {
@@ -375,8 +402,11 @@ impl Table {
         mix64(lsn.0 ^ local) ^ self.settings.salt
     }
 
-    /// Creates the missing rows, and saves the existing ones for open snapshots.
+    /// Creates the missing rows, loads the cold ones, and saves those that open snapshots need.
     fn prepare(&mut self, keys: Keys<'_>, rows: &mut [u32], samples: &mut NormalSamples) {
+        if self.cold.is_some() {
+            self.load_all(rows);
+        }
         for (row, key) in rows.iter_mut().zip(keys.iter()) {
             match *row {
                 NONE => *row = self.create(key, samples),
@@ -432,10 +462,10 @@ impl Table {
         }
     }
 
-    /// Writes the canonical encoding to `sink`: the header and floats of each row, in ascending key
-    /// order.
+    /// Writes the canonical encoding to `sink`: the header and the checksum of each row, in
+    /// ascending key order.
     pub(crate) fn encode(&self, sink: &mut impl FnMut(u64)) {
-        self.encode_rows(self.arena.numbers(), sink);
+        self.encode_rows(self.numbers(), sink);
         self.lifecycle.encode(true, sink);
     }
 
@@ -449,18 +479,23 @@ impl Table {
         if self.rows() > SMALL_TABLE_ROWS {
             self.encode_rows(self.rows_in(range).into_iter(), sink);
         } else if draw <= range.end() - range.start() {
-            self.encode_rows(self.arena.numbers(), sink);
+            self.encode_rows(self.numbers(), sink);
         }
         self.lifecycle.encode(false, sink);
     }
 
+    fn numbers(&self) -> impl Iterator<Item = u32> {
+        self.arena.numbers().chain(self.cold.iter().flat_map(|cold| cold.numbers()))
+    }
+
     fn encode_rows(&self, rows: impl Iterator<Item = u32>, sink: &mut impl FnMut(u64)) {
-        let mut rows: Vec<(u64, u32)> = rows.map(|row| (self.arena.key(row), row)).collect();
+        let headers = self.headers();
+        let mut rows: Vec<(u64, u32)> = rows.map(|row| (headers.key(row), row)).collect();
         rows.sort_unstable();
         sink(rows.len() as u64);
         for (_, row) in rows {
-            self.arena.header(row).iter().for_each(|&word| sink(word.into()));
-            self.arena.floats(row).iter().for_each(|float| sink(float.to_bits().into()));
+            headers.get(row).iter().for_each(|&word| sink(word.into()));
+            sink(headers.checksum(row).into());
         }
     }
 
@@ -484,7 +519,7 @@ impl Table {
     }
 
     fn finder(&self) -> Finder<'_> {
-        Finder { index: &self.index, salt: self.settings.salt }
+        Finder { index: &self.index, cold: self.cold.as_deref(), salt: self.settings.salt }
     }
 
     fn create(&mut self, key: u64, samples: &mut NormalSamples) -> u32 {
@@ -504,10 +539,10 @@ impl Table {
         let (header, _) = self.arena.row_mut(row);
         put_key(header, key);
         put_stamp(header, RowStamp::default());
-        let arena = &self.arena;
+        let headers = Headers { hot: &self.arena, cold: self.cold.as_deref() };
         let salt = self.settings.salt;
-        let prefetch_row = |row| arena.prefetch_header(row);
-        self.index.insert(hash(key, salt), row, prefetch_row, |row| hash(arena.key(row), salt));
+        let prefetch_row = |row| headers.prefetch(row);
+        self.index.insert(hash(key, salt), row, prefetch_row, |row| hash(headers.key(row), salt));
         row
     }
 
@@ -524,7 +559,7 @@ impl Table {
     }
 
     fn is_imported(&self, row: u32) -> bool {
-        stamp_of(self.arena.header(row)).is_imported()
+        stamp_of(self.headers().get(row)).is_imported()
     }
 
     /// Returns the number of floats per row, including the optimizer slots.
@@ -562,12 +597,13 @@ impl Table {
             let found = &mut batch[..keys.len()];
             self.look_up(keys, found, self.arena.width());
             for ((&row, key), (lsn, raw)) in found.iter().zip(keys.iter()).zip(&mut rows) {
-                // The key may have appeared earlier in this batch.
-                let find = || self.finder().find(&self.arena, key);
-                let row = match (row != NONE).then_some(row).or_else(find) {
-                    Some(row) if snapshot::row_lsn(self.arena.header(row)) > base => {
+                // The key may have appeared earlier in this batch, and loads renumber cold rows.
+                let is_hot = row != NONE && !is_cold(row);
+                let row = match is_hot.then_some(row).or_else(|| self.find(key)) {
+                    Some(row) if snapshot::row_lsn(self.headers().get(row)) > base => {
                         return Err(key);
                     }
+                    Some(row) if is_cold(row) => self.load(row, None),
                     Some(row) => row,
                     None => self.add(key),
                 };
@@ -580,7 +616,7 @@ impl Table {
     }
 
     pub(crate) fn open_snapshot(&mut self, range: SnapshotRange) {
-        self.snapshots.open(range, self.arena.end(), self.rows());
+        self.snapshots.open(range, &self.arena, self.cold.as_deref());
     }
 
     /// See [`RowSnapshots::count`].
@@ -683,13 +719,14 @@ pub(crate) fn remove_items(items: &[u8], width: usize, positions: &[usize]) -> B
 #[derive(Clone, Copy)]
 struct Finder<'a> {
     index: &'a Index,
+    cold: Option<&'a Cold>,
     salt: u64,
 }
 
 impl Finder<'_> {
     /// Resolves row hints to the row of each key, or [`NONE`], and loads them into the batch.
-    /// Returns true if every key has a row. `prefetch_floats` is the number of floats to prefetch
-    /// per row, or `None` if the rows were already prefetched.
+    /// Returns true if every key has a hot row. `prefetch_floats` is the number of floats to
+    /// prefetch per row, or `None` if the rows were already prefetched.
     #[inline(always)]
     fn resolve<const N: usize>(
         self,
@@ -700,26 +737,31 @@ impl Finder<'_> {
     ) -> bool {
         match prefetch_floats {
             Some(floats) => {
-                batch.locate_and_prefetch(rows, floats, |position| self.prefetch(keys, position));
+                let absent = |position: usize| self.prefetch(keys, position, rows[position]);
+                batch.locate_and_prefetch(rows, floats, absent);
             }
             None => batch.locate(rows),
         }
         batch.resolve(keys, rows, |arena, key| self.find(arena, key))
     }
 
-    /// Prefetches the index bucket of the key at `position`.
+    /// Prefetches the index bucket of the key at `position`, and the header of a cold `hint`.
     #[cold]
     #[inline(never)]
-    fn prefetch(self, keys: Keys<'_>, position: usize) {
+    fn prefetch(self, keys: Keys<'_>, position: usize, hint: u32) {
         if let Some(key) = keys.get(position) {
             self.index.prefetch(hash(key, self.salt));
+        }
+        if let Some(cold) = self.cold.filter(|_| is_cold(hint)) {
+            cold.prefetch_hint(hint);
         }
     }
 
     #[cold]
     #[inline(never)]
     fn find(self, arena: &Arena, key: u64) -> Option<u32> {
-        self.index.find(hash(key, self.salt), |row| arena.key(row) == key)
+        let headers = Headers { hot: arena, cold: self.cold };
+        self.index.find(hash(key, self.salt), |row| headers.key(row) == key)
     }
 }
 
@@ -740,139 +782,4 @@ fn hash(key: u64, salt: u64) -> u64 {
 pub(crate) fn fits(keys: &[u8], rows: &[u8], row_bytes: usize) -> bool {
     let count = keys.len() / KEY_BYTES;
     count.checked_mul(row_bytes) == Some(rows.len())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use downpour_core::model::optimizer::Sgd;
-    use downpour_core::model::tensor_bytes::floats;
-    use proptest::prelude::*;
-
-    use downpour_core::model::init::Init;
-
-    use super::*;
-    use crate::storage::pool::LARGE_BYTES;
-
-    pub(super) fn counting(dim: usize, init: Init) -> Table {
-        let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: -1.0 });
-        Table::new(TableConfig { dim, init, optimizer, seed: 1, salt: 2 })
-    }
-
-    pub(super) fn raw_keys(keys: impl IntoIterator<Item = u64>) -> Vec<u8> {
-        keys.into_iter().flat_map(u64::to_le_bytes).collect()
-    }
-
-    pub(super) fn pulled(table: &Table, keys: &[u64]) -> Vec<f32> {
-        let mut out = BytesMut::new();
-        table.pull(
-            Keys::trusted(&raw_keys(keys.iter().copied())),
-            &mut RowHints::default(),
-            &mut out,
-        );
-        floats(&out).collect()
-    }
-
-    pub(super) fn push_ones(table: &mut Table, keys: &[u64], lsn: u64) {
-        push_with_hints(table, keys, &mut RowHints::default(), lsn);
-    }
-
-    pub(super) fn push_with_hints(table: &mut Table, keys: &[u64], hints: &mut RowHints, lsn: u64) {
-        let gradients: Vec<u8> =
-            (0..keys.len() * table.dim()).flat_map(|_| 1f32.to_le_bytes()).collect();
-        let scalars = StepScalars {
-            learning_rate: -1.0,
-            beta1_power: 0.0,
-            beta2_power: 0.0,
-            missed_steps: 0,
-        };
-        let raw = raw_keys(keys.iter().copied());
-        assert_eq!(table.push(Keys::trusted(&raw), hints, &gradients, &scalars, Lsn(lsn)), 0);
-    }
-
-    #[test]
-    fn pull_creates_no_row_and_push_starts_from_pulled_value() {
-        let mut table = counting(3, Init::Uniform { low: -1.0, high: 1.0 });
-        let before = pulled(&table, &[5, 9]);
-        assert_eq!(table.rows(), 0);
-        push_ones(&mut table, &[9], 1);
-        assert_eq!(table.rows(), 1);
-        let after = pulled(&table, &[5, 9]);
-        assert_eq!(after[..3], before[..3]);
-        let sums: Vec<f32> = before[3..].iter().map(|value| value + 1.0).collect();
-        assert_eq!(after[3..], sums);
-    }
-
-    #[test]
-    fn rows_have_at_most_24_bytes_of_overhead_and_are_all_found() {
-        let mut table = counting(4, Init::Zeros);
-        let rows = 100_000u64;
-        let keys: Vec<u64> = (0..rows).map(|key| key * 3).collect();
-        push_ones(&mut table, &keys, 1);
-        push_ones(&mut table, &keys[..50_000], 2);
-        // The last slab is not full.
-        let max_bytes = rows * (16 + 24) + LARGE_BYTES as u64;
-        assert!(table.bytes() < max_bytes, "{} bytes per row", table.bytes() / rows);
-        let all: Vec<u64> = (0..rows * 3).collect();
-        for (row, key) in pulled(&table, &all).chunks_exact(4).zip(all) {
-            let pushed = if key < 150_000 { 2.0 } else { 1.0 };
-            assert_eq!(row, [if key % 3 == 0 { pushed } else { 0.0 }; 4], "{key}");
-        }
-    }
-
-    #[test]
-    fn push_finds_its_rows_despite_a_stale_pull_cache() {
-        let mut table = counting(1, Init::Zeros);
-        push_ones(&mut table, &(0..10_000).map(|key| key * 2).collect::<Vec<_>>(), 1);
-        let mut keys: Vec<u64> = (0..100).map(|key| key * 10).collect();
-        (keys[1], keys[2], keys[3]) = (11, 21, 31);
-        pulled(&table, &keys);
-        // One key gets a row after the pull, and the push has the pull's fingerprint but different
-        // keys.
-        push_ones(&mut table, &[11], 2);
-        (keys[3], keys[4], keys[5]) = (32, 42, 51);
-        push_ones(&mut table, &keys, 3);
-        assert!(!table.pull_cache.get_mut().take(Keys::trusted(&raw_keys(keys)), &mut [0; 100]));
-        let counts = pulled(&table, &[11, 21, 31, 32, 40, 42, 50, 51, 60]);
-        assert_eq!(counts, [2.0, 1.0, 0.0, 2.0, 1.0, 2.0, 1.0, 1.0, 2.0]);
-        assert_eq!(table.rows(), 10_003);
-    }
-
-    #[test]
-    fn new_keys_are_counted_and_rejected_across_batches() {
-        let mut table = counting(1, Init::Zeros);
-        push_ones(&mut table, &(0..700).filter(|key| key % 300 != 7).collect::<Vec<_>>(), 1);
-        let raw = raw_keys(0..700);
-        let mut headroom = table.row_cost();
-        assert_eq!(table.growth(Keys::trusted(&raw), Admission::Counted), 3 * table.row_cost());
-        assert_eq!(
-            table.fit_new_keys(Keys::trusted(&raw), Admission::Counted, &mut headroom),
-            [307, 607]
-        );
-    }
-
-    proptest! {
-        #[test]
-        fn a_table_counts_like_a_map(pushes: Vec<std::collections::BTreeSet<u16>>) {
-            let mut table = counting(2, Init::Zeros);
-            let mut model = BTreeMap::new();
-            for (keys, lsn) in pushes.iter().zip(1..) {
-                let keys: Vec<u64> = keys.iter().map(|&key| u64::from(key) << 40 | 3).collect();
-                push_ones(&mut table, &keys, lsn);
-                for key in keys {
-                    let entry = model.entry(key).or_insert((0u64, 0.0));
-                    *entry = (lsn, entry.1 + 1.0);
-                }
-            }
-            let mut encoded = Vec::new();
-            table.encode(&mut |word| encoded.push(word as u32));
-            let mut expected = vec![model.len() as u32];
-            for (key, (lsn, count)) in model {
-                let count = f32::to_bits(count);
-                expected.extend([key as u32, (key >> 32) as u32, lsn as u32, 0, count, count]);
-            }
-            prop_assert_eq!(encoded, expected);
-        }
-    }
 }

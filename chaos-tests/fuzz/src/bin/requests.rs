@@ -141,7 +141,12 @@ impl Cluster {
                 primary.advance((PrimaryEpoch(1), 1), session, report, Contact::Leased);
             }
             Request::Scan(request) => {
-                primary.state().scan(VariableId(request.variable), request.cursor, 64)?;
+                primary.state().scan(
+                    VariableId(request.variable),
+                    request.cursor,
+                    64,
+                    &Default::default(),
+                )?;
             }
             Request::Grow(count) => self.grow(count.into()).await?,
             Request::Promote(id) => {

@@ -8,16 +8,24 @@ use downpour_proto::tensor::Keys;
 use downpour_proto::v1;
 
 use super::{FiniteCheck, Parameters, ShardState, VariableState};
+use crate::storage::disk::Fetch;
 use crate::storage::table;
 
 impl ShardState {
     /// Returns the page of a variable that starts at `cursor`, of about `bytes` bytes, or `None` if
-    /// the variable is not defined.
+    /// the variable is not defined. `fetch` is empty, or from [`ShardState::plan_scan`].
     #[must_use]
-    pub fn scan(&self, id: VariableId, cursor: u32, bytes: usize) -> Option<v1::ScanResponse> {
+    pub fn scan(
+        &self,
+        id: VariableId,
+        cursor: u32,
+        bytes: usize,
+        fetch: &Fetch,
+    ) -> Option<v1::ScanResponse> {
+        let fetched = fetch.tables.first().map_or(&[][..], |(_, reads)| reads);
         let variable = self.variable(id)?;
         let (keys, values, next) = match &variable.parameters {
-            Parameters::Table(table) => table.scan(cursor, bytes),
+            Parameters::Table(table) => table.scan(cursor, bytes, fetched),
             Parameters::Dense(dense) => dense.scan(cursor, bytes),
         };
         let is_imported = |key: &u64| self.table(id).is_some_and(|table| table.has_imported(*key));

@@ -33,9 +33,8 @@ impl ShardState {
         let name = |id| self.variable(id).map(|state| state.variable.spec.name.as_str());
         let parts =
             self.tables().filter(|&(id, _)| name(id).and_then(item_set::owner) == name(owner));
-        let found = |table: &Table| {
-            keys.iter().copied().filter(|&key| table.words(key).is_some()).collect()
-        };
+        let found =
+            |table: &Table| keys.iter().copied().filter(|&key| table.contains(key)).collect();
         parts.map(|(id, table)| (id, found(table))).collect()
     }
 

@@ -43,7 +43,9 @@ impl ShardState {
             for (key, _) in keys.filter(|(_, mark)| **mark != 0).take(ROWS_MAX + 1 - rows.len()) {
                 let words = table.words(key);
                 // Fetching all rows before the first is copied overlaps their cache misses.
-                words.inspect(|words| Prefetcher::best().range(words.as_ptr(), words.len()));
+                if let Some(words) = &words {
+                    Prefetcher::best().range(words.as_ptr(), words.len());
+                }
                 rows.push((table, words));
                 floats += table.width() - table.dim();
             }
@@ -64,7 +66,7 @@ impl ShardState {
             return None;
         }
         out.reserve(floats * FLOAT_BYTES);
-        rows.into_iter().for_each(|(table, words)| table.put_slots(words, out));
+        rows.into_iter().for_each(|(table, words)| table.put_slots(words.as_deref(), out));
         blocks.into_iter().for_each(|slots| put_floats(out, slots));
         let sequence = self.last_sequence(SessionId(wanted.session));
         Some(v1::PulledState { sequence, steps, floats: out.split().freeze() })

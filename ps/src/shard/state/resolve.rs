@@ -143,7 +143,7 @@ impl ShardState {
         let id = list.variable();
         let is_observed = list.is_gradient() && self.table(id).is_some();
         let owner = self.bounded_frozen_owner(id).filter(|_| is_observed)?;
-        let is_refused = |(at, key)| owner.words(key).is_none().then_some(at);
+        let is_refused = |(at, key)| (!owner.contains(key)).then_some(at);
         Some((id, list.keys.iter().enumerate().filter_map(is_refused).collect()))
     }
 

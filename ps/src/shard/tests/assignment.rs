@@ -22,7 +22,7 @@ fn send(shard: &mut Shard, update: Update) -> Option<RejectionReason> {
 
 /// Returns all floats of a variable, with the optimizer state, and its step count.
 fn stored(shard: &Shard, variable: VariableId) -> (Vec<f32>, Option<u64>) {
-    let page = shard.state().scan(variable, 0, 1 << 20).unwrap().page.unwrap();
+    let page = shard.state().scan(variable, 0, 1 << 20, &Default::default()).unwrap().page.unwrap();
     (floats(&page.values).collect(), page.steps)
 }
 
@@ -124,7 +124,8 @@ fn scan_lists_each_row_once_across_replicas_and_growth() {
         let [primary, backup] = &mut shards;
         assert_eq!(send(primary, rows(COUNTS, 1, &new, 1.0)), None);
         replicate(primary, backup);
-        let response = shards[pages as usize % 2].state().scan(COUNTS, at, 4096).unwrap();
+        let response =
+            shards[pages as usize % 2].state().scan(COUNTS, at, 4096, &Default::default()).unwrap();
         let page = response.page.unwrap();
         Keys::trusted(&page.keys).iter().for_each(|key| *seen.entry(key).or_default() += 1);
         cursor = response.next;

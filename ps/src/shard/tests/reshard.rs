@@ -108,7 +108,10 @@ impl Job {
         let mut contents = BTreeMap::new();
         for (index, shard) in self.shards.iter().enumerate() {
             for variable in [COUNTS, DENSE, EMBEDDING] {
-                let response = shard.state().scan(variable, 0, 1 << 20).expect("a variable");
+                let response = shard
+                    .state()
+                    .scan(variable, 0, 1 << 20, &Default::default())
+                    .expect("a variable");
                 assert_eq!(response.next, None);
                 let page = response.page.unwrap_or_default();
                 let keys = Vec::from_iter(Keys::trusted(&page.keys).iter());

@@ -133,6 +133,14 @@ impl Index {
         }
     }
 
+    /// Lets the index hold any row numbers, and not only the lowest ones.
+    pub(crate) fn use_buckets(&mut self, hash_of: impl Fn(u32) -> u64) {
+        if let Self::Tags(tags) = *self {
+            *self = Self::with_buckets(TAGS);
+            tagged_rows(&tags).for_each(|row| self.insert(hash_of(row), row, |_| (), &hash_of));
+        }
+    }
+
     /// Returns an empty index that has buckets for `rows` rows.
     fn with_buckets(rows: usize) -> Self {
         if let Some(compact) = CompactIndex::with_capacity(rows) {

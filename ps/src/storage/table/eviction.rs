@@ -22,6 +22,7 @@ use downpour_proto::{Invalid, v1};
 
 use super::{Table, hash};
 use crate::storage::admission::Counters;
+use crate::storage::cold::{Headers, is_cold};
 use crate::storage::index::{BATCH, NONE};
 use crate::storage::snapshot::row_lsn;
 
@@ -249,15 +250,15 @@ impl Table {
         let share = (f64::from(width) + 1.0) / 2f64.powi(32);
         let kept = (self.rows().saturating_sub(self.pinned_rows() + count) as f64 * share) as usize;
         let selected = rows.len().saturating_sub(kept).max(rows.len() / SAMPLES as usize);
-        rows.retain(|&row| keep.binary_search(&self.arena.key(row)).is_err());
+        rows.retain(|&row| keep.binary_search(&self.headers().key(row)).is_err());
 
-        let age = |&row: &u32| lineage.since(row_lsn(self.arena.header(row))).unwrap_or(0) as f64;
+        let age = |&row: &u32| lineage.since(row_lsn(self.headers().get(row))).unwrap_or(0) as f64;
         let ages: Vec<f64> = rows.iter().map(age).collect();
         let half_life = 1.0 + HALF_LIFE * ages.iter().sum::<f64>() / ages.len().max(1) as f64;
         let rank = |(&row, age): (&u32, f64)| {
-            let updates = self.arena.floats(row).last().filter(|_| self.settings.layout.counted);
-            let frequency = updates.map_or(0.0, |&updates| f64::from(updates.max(1.0)).log2());
-            (frequency - age / half_life, self.arena.key(row))
+            let updates = self.headers().updates(row).filter(|_| self.settings.layout.counted);
+            let frequency = updates.map_or(0.0, |updates| f64::from(updates.max(1.0)).log2());
+            (frequency - age / half_life, self.headers().key(row))
         };
         let mut ranked: Vec<(f64, u64)> = rows.iter().zip(ages).map(rank).collect();
         let selected = selected.min(count as usize);
@@ -305,7 +306,7 @@ impl Table {
             missing_keys: (keys.len() - found.len()) as u64,
             pinned_keys: found.iter().filter(|&&row| self.is_pinned(row)).count() as u64,
             free_bytes: None,
-            missing: keys.iter().filter(|&key| self.words(key).is_none()).collect(),
+            missing: keys.iter().filter(|&key| !self.contains(key)).collect(),
         };
         (count, next)
     }
@@ -313,8 +314,8 @@ impl Table {
     fn expired_in_page(&self, cursor: u32, expired: Lsn) -> (Vec<u64>, Option<u32>) {
         let last = cursor.saturating_add(self.page_width(PAGE_ROWS_MAX));
         let rows = self.rows_in(cursor..=last).into_iter().filter(|&row| !self.is_pinned(row));
-        let rows = rows.filter(|&row| row_lsn(self.arena.header(row)) <= expired);
-        let mut keys: Vec<u64> = rows.map(|row| self.arena.key(row)).collect();
+        let rows = rows.filter(|&row| row_lsn(self.headers().get(row)) <= expired);
+        let mut keys: Vec<u64> = rows.map(|row| self.headers().key(row)).collect();
         keys.sort_unstable();
         (keys, last.checked_add(1))
     }
@@ -328,8 +329,10 @@ impl Table {
     pub(super) fn rows_in(&self, range: RangeInclusive<u32>) -> Vec<u32> {
         // Prefetch all rows before reading any, because pushes to the shard are blocked meanwhile.
         let mut rows = self.index.rows_near(range.clone());
-        rows.iter().for_each(|&row| self.arena.prefetch_header(row));
-        rows.retain(|&row| range.contains(&(hash(self.arena.key(row), self.settings.salt) as u32)));
+        rows.iter().for_each(|&row| self.headers().prefetch(row));
+        rows.retain(|&row| {
+            range.contains(&(hash(self.headers().key(row), self.settings.salt) as u32))
+        });
         rows
     }
 
@@ -363,7 +366,7 @@ impl Table {
             return false;
         }
         self.remove(rows);
-        let limit = (self.arena.len() / ROWS_PER_REMOVAL).max(REMOVALS_MIN);
+        let limit = (self.rows() as usize / ROWS_PER_REMOVAL).max(REMOVALS_MIN);
         let Lifecycle { evicted, local: Local { removals, forgotten, .. }, .. } =
             &mut *self.lifecycle;
         *evicted = lsn;
@@ -389,22 +392,17 @@ impl Table {
         rows
     }
 
-    /// Removes the ascending `rows`. The last rows of the arena fill the gaps, so that it stays
-    /// dense and its slabs return to the pool.
+    /// Removes the ascending `rows`.
     fn remove(&mut self, rows: Vec<u32>) {
         self.lifecycle.imported_rows -=
             rows.iter().filter(|&&row| self.is_imported(row)).count() as u64;
-        let Table { arena, index, snapshots, settings, .. } = self;
-        rows.iter().for_each(|&row| snapshots.before_write(arena, row));
-        index.remove(&rows, |row| hash(arena.key(row), settings.salt));
-        for gap in rows.into_iter().rev() {
-            let last = arena.end() - 1;
-            if last != gap {
-                snapshots.before_move(arena, last, gap);
-                index.renumber(hash(arena.key(last), settings.salt), last, gap);
-            }
-            arena.swap_remove(gap);
+        let Table { arena, cold, index, snapshots, settings, .. } = self;
+        for &row in rows.iter().filter(|&&row| !is_cold(row)) {
+            snapshots.before_write(arena, row);
         }
+        let headers = Headers { hot: arena, cold: cold.as_deref() };
+        index.remove(&rows, |row| hash(headers.key(row), settings.salt));
+        rows.into_iter().rev().for_each(|gap| self.close_gap(gap));
     }
 
     /// Returns true if this replica knows all keys that were removed after `lsn`.

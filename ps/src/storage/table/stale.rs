@@ -130,13 +130,14 @@ impl Table {
         if row == NONE {
             return 0;
         }
-        let age = lsn.0.saturating_sub(row_lsn(self.arena.header(row)).0);
+        let age = lsn.0.saturating_sub(row_lsn(self.headers().get(row)).0);
         u32::try_from(age).map_or(0, |age| missed_steps / age.max(1))
     }
 
     /// Stores the latest weights of a row that is no longer averaged.
     pub(crate) fn settle(&mut self, key: u64, lead: &Lead, lsn: Lsn) {
-        if let Some(row) = self.finder().find(&self.arena, key) {
+        if let Some(mut row) = self.find(key) {
+            self.load_all(std::slice::from_mut(&mut row));
             self.snapshots.before_write(&self.arena, row);
             let stamp = RowStamp::new(lsn, self.is_imported(row));
             overwrite(self.settings.layout, self.restamp(row, stamp), |values| lead.add_to(values));
