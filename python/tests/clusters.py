@@ -80,7 +80,10 @@ class Process:
 
 
 class Cluster(ExitStack):
-    """Coordinators and servers, which are killed when the cluster is closed."""
+    """Coordinators and servers, which are killed when the cluster is closed.
+
+    With `disk`, the servers have tiny caches of different sizes, and keep other rows on disk.
+    """
 
     def __init__(
         self,
@@ -90,6 +93,7 @@ class Cluster(ExitStack):
         coordinator_flags: Iterable[str] = (),
         coordinators: int = 1,
         data_threads: int = 1,
+        disk: bool = False,
     ) -> None:
         super().__init__()
         members = {member: new_address() for member in range(1, coordinators + 1)}
@@ -97,6 +101,8 @@ class Cluster(ExitStack):
         self.directory = parent / f"cluster-{self.address.split(':')[-1]}"
         self.directory.mkdir()
         self._server_flags = [f"--data-threads={data_threads}", *server_flags]
+        self._has_disk = disk
+        self._metrics: dict[Process, str] = {}
         self._jobs: list[downpour.Job] = []
         # A shard is reloaded one lease after its server has restarted.
         flags = ["--raft-election-ticks=4", "--lease-ms=1200", "--failure-timeout-ms=20000"]
@@ -122,10 +128,30 @@ class Cluster(ExitStack):
         name = f"ps-{len(self.servers)}"
         flags = [f"--name={name}", f"--listen={new_address()}", f"--coordinators={self.address}"]
         flags += self._server_flags
+        if self._has_disk:
+            http = new_address()
+            (self.directory / name).mkdir()
+            cache_bytes = 1 + len(self.servers) % 3 * 100_000
+            flags += [f"--disk={self.directory / name}", f"--disk-limit={1 << 30}"]
+            flags += [f"--disk-cache-bytes={cache_bytes}", f"--http={http}"]
         server = Process(self.directory / f"{name}.log", *command, *flags)
+        if self._has_disk:
+            self._metrics[server] = f"http://{http}/metrics"
         self.callback(server.kill)
         self.servers.append(server)
         wait_until(lambda: server.count(" registered "))
+
+    def metric(self, name: str) -> float:
+        """Returns the sum of `downpour_ps_NAME` over the running servers that have a disk."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        total = 0.0
+        for server, url in self._metrics.items():
+            if server.child.poll() is None:
+                with opener.open(url, timeout=60) as response:
+                    text = response.read().decode()
+                [value] = re.findall(rf"^downpour_ps_{name} (\S+)", text, re.M)
+                total += float(value)
+        return total
 
     def job(self, location: Any = None, **options: Any) -> downpour.Job:
         options = {"shards": 2, "checkpoint_every": NEVER, "timeout": 90} | options

@@ -57,8 +57,9 @@ from downpour.data import _signature
 LOCATIONS = ("own", "other")
 FOREIGN_FILES = ("notes.txt", f"{JOB}/2024-01-15/day.csv", f"{JOB}/1/manifest.json")
 
-#: The rows are wide enough to be compressed, which leaves small counts as they are.
-DIM = 8
+#: The rows are wide enough to be compressed, which leaves small counts as they are. Three of them
+#: fill a segment of a disk.
+DIM = 4096
 SCHEMA = {"dim": DIM, "key": [{"column": "key", "table": "t", "raw": True}]}
 #: The sums start just below a carry through all their digits.
 SEEN_OFFSET = 2**48 - 2
@@ -186,15 +187,17 @@ class Lifecycle(RuleBasedStateMachine):
         replicas=st.integers(1, 2),
         compression=st.sampled_from(["on", "off"]),
         kind=st.sampled_from([OwningCounter, Counter]),
+        disk=st.booleans(),
     )
-    def start(self, replicas, compression, kind):
+    def start(self, replicas, compression, kind, disk):
         self.kind = kind
+        self.has_disk = disk
         for path in self.foreign_files():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text("mine")
         self.replicas = replicas
         self.compression = compression
-        self.cluster = self.stack.enter_context(Cluster(self.root, servers=2))
+        self.cluster = self.stack.enter_context(Cluster(self.root, servers=2, disk=self.has_disk))
         self.follower = Follower(self.root, self.own)
         self.stack.callback(self.follower.kill)
         self.start_fresh(warm=False)
@@ -697,7 +700,7 @@ class Lifecycle(RuleBasedStateMachine):
     @rule()
     def move_to_a_new_cluster(self):
         old = self.cluster
-        self.cluster = self.stack.enter_context(Cluster(self.root, servers=2))
+        self.cluster = self.stack.enter_context(Cluster(self.root, servers=2, disk=self.has_disk))
         self.join()
         self.live = self.model_in("own")
         self.record("own", self.current["own"])
@@ -827,9 +830,31 @@ def test_evaluations_beside_training_keep_the_model():
     """The random sequences need not have this action."""
     machine = Lifecycle()
     try:
-        machine.start(replicas=1, compression="on", kind=Counter)
+        machine.start(replicas=1, compression="on", kind=Counter, disk=False)
         for is_evicted in (False, True):
             machine.evaluate_beside_training(list(KEYS[:3]), is_evicted)
+            machine.everything_agrees()
+    finally:
+        machine.teardown()
+
+
+@pytest.mark.full
+def test_actions_on_rows_on_disk_keep_the_model():
+    """The random sequences need not have enough rows to fill a segment."""
+    machine = Lifecycle()
+    actions = [
+        machine.average_stale_steps,
+        lambda: machine.restore("own", age=0),
+        lambda: machine.import_rows(list(KEYS[:5]), 7),
+        lambda: machine.stop_servers(together=False),
+    ]
+    try:
+        machine.start(replicas=2, compression="on", kind=Counter, disk=True)
+        for action in actions:
+            machine.train_and_save("own", full=False)
+            machine.train(KEYS)
+            wait_until(lambda: machine.cluster.metric("cold_rows") > 0)
+            action()
             machine.everything_agrees()
     finally:
         machine.teardown()
