@@ -332,6 +332,7 @@ impl Cold {
             self.release(row);
             self.headers.words_mut(row - COLD)[PLACE] = place;
         }
+        self.disk.count(|stats| stats.compacted_bytes += (rows.len() * self.row_bytes()) as u64);
         true
     }
 }

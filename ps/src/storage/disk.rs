@@ -61,8 +61,14 @@ pub struct DiskStats {
     pub written_bytes: u64,
     /// Bytes of the rows that have left the cache.
     pub spilled_bytes: u64,
+    /// Bytes of the rows that compactions have rewritten.
+    pub compacted_bytes: u64,
+    /// Segments that were fetched for snapshots.
+    pub snapshot_reads: u64,
     /// Failed reads and writes, and wrong checksums.
     pub errors: u64,
+    /// Replicas that have lost a row to one of them.
+    pub damaged_replicas: u64,
 }
 
 /// The space for cold rows.
@@ -317,8 +323,11 @@ impl Damage {
             Ok(_) => format!("{segment:?} on the disk has a wrong checksum"),
             Err(error) => format!("cannot read {segment:?} from the disk: {error}"),
         };
-        segment.disk.count(|stats| stats.errors += 1);
-        _ = self.0.set(problem);
+        let is_first = self.0.set(problem).is_ok();
+        segment.disk.count(|stats| {
+            stats.errors += 1;
+            stats.damaged_replicas += u64::from(is_first);
+        });
         None
     }
 }

@@ -166,6 +166,7 @@ impl RowSnapshots {
     pub(crate) fn install(&mut self, number: u64, read: Read) {
         let snapshot = self.0.iter_mut().find(|snapshot| snapshot.range.id.0 == number);
         if let Some(pins) = snapshot.and_then(|snapshot| snapshot.pins.as_mut()) {
+            read.segment.disk().count(|stats| stats.snapshot_reads += 1);
             pins.install(read);
         }
     }

@@ -3,13 +3,16 @@
 //!
 //! The network drops, duplicates and reorders messages. Servers crash, restart empty and rejoin
 //! through a snapshot and the log after it. Meanwhile, replicas move between servers; one test
-//! kills each party of a move at each of its steps.
+//! kills each party of a move at each of its steps. Each replica has other rows on its disk.
 //!
 //! Two invariants of the design are checked at every step. A primary that acknowledges has
 //! everything that any epoch acknowledged, including what an older epoch acknowledges later because
 //! of a delayed response (invariant 2). Replicas at the same LSN are equal (invariant 3). Once the
 //! faults stop, the shard must serve again and the probe of docs/internals/protocol.md 10 must show
 //! that every push was counted exactly once (invariant 1).
+
+mod disks;
+mod moves;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,6 +22,7 @@ use downpour_core::hash::mix64;
 use downpour_core::id::{Incarnation, Lsn, PrimaryEpoch, ServerRef, SessionId};
 use downpour_core::routing::{Move, MoveStep, ShardRoute};
 
+use self::disks::Residency;
 use super::fixture::*;
 use crate::shard::snapshot_loader::Loader;
 use crate::shard::{
@@ -87,6 +91,14 @@ struct Server {
     me: ServerRef,
     shard: Option<Shard>,
     waiting: Vec<(u64, u64, Ticket)>,
+    residency: Residency,
+}
+
+impl Server {
+    fn new(me: ServerRef, seed: u64) -> Self {
+        let residency = Residency::new(mix64(seed << 32 ^ me.incarnation.0));
+        Server { me, shard: None, waiting: Vec::new(), residency }
+    }
 }
 
 /// A snapshot transfer in flight. Its stream is ordered but may break.
@@ -135,13 +147,16 @@ struct Coverage {
     checks: u32,
     moved: u32,
     moves_undone: u32,
+    /// Counted on the last incarnations only.
+    disk_reads: u64,
+    compacted_bytes: u64,
 }
 
 impl Simulation {
     fn new(seed: u64) -> Self {
         let backups: Vec<u32> = (1..=SERVERS).collect();
         let view = view(1, route(1, 1, 1, &backups[..REPLICAS]));
-        let idle = |node| Server { me: server(node), shard: None, waiting: Vec::new() };
+        let idle = |node| Server::new(server(node), seed);
         let client = |session| Client {
             session: SessionId(session),
             route: (PrimaryEpoch(1), Some(server(1))),
@@ -181,6 +196,7 @@ impl Simulation {
 
     fn run(mut self) -> Coverage {
         for _ in 0..FAULTY_STEPS {
+            self.move_rows();
             match self.draw(1000) {
                 _ if self.network.len() > IN_FLIGHT_MAX => self.drop_one(),
                 0..2 => self.crash(),
@@ -208,6 +224,10 @@ impl Simulation {
             if self.finished() {
                 self.probe();
                 self.coverage.served = 1;
+                for stats in self.servers.iter().map(|server| server.residency.disk.stats()) {
+                    self.coverage.disk_reads += stats.reads;
+                    self.coverage.compacted_bytes += stats.compacted_bytes;
+                }
                 return self.coverage;
             }
         }
@@ -215,6 +235,7 @@ impl Simulation {
     }
 
     fn calm_step(&mut self) {
+        self.move_rows();
         match self.draw(10) {
             _ if self.network.len() > IN_FLIGHT_MAX => self.deliver(),
             0 => self.send_pushes(),
@@ -236,7 +257,7 @@ impl Simulation {
         let old = self.servers[index].me;
         self.incarnations += 1;
         let me = ServerRef { node: old.node, incarnation: Incarnation(self.incarnations) };
-        self.servers[index] = Server { me, shard: None, waiting: Vec::new() };
+        self.servers[index] = Server::new(me, self.seed);
         if !self.route().in_sync.contains(&old) {
             let moves = self.route().moving.is_some_and(|moving| moving.to == old);
             if self.route().learner == Some(old) || moves {
@@ -750,118 +771,6 @@ fn counting_of(session: SessionId, sequence: u64) -> crate::storage::record::Pus
     push_of(session, sequence, vec![count, other])
 }
 
-/// The steps of a move (docs/internals/protocol.md 5). A step is reached when the previous one has
-/// finished and it has not.
-const STEPS: std::ops::RangeInclusive<u32> = 1..=8;
-
-/// The party that dies during a move.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Party {
-    Old,
-    New,
-    Other,
-    /// The coordinator leader. Its uncommitted requests are lost, and there is no leader for a
-    /// while.
-    Leader,
-}
-
-impl Simulation {
-    /// Returns true if a move from server 1 (the primary) or server 2 to server 4 has reached
-    /// `step`.
-    fn reached(&self, step: u32) -> bool {
-        let to = server(4);
-        let role = self.servers.iter().find(|one| one.me == to).and_then(|one| one.shard.as_ref());
-        let role = role.map(Shard::role);
-        let arrived = self.route().in_sync.contains(&to);
-        match step {
-            1 => self.route().moving.is_some(),
-            2 => !self.transfers.is_empty(),
-            3 => matches!(role, Some(Role::Learner)),
-            4 => self.network.iter().any(|(_, message)| matches!(message, Message::Add { .. })),
-            5 => arrived,
-            6 => matches!(role, Some(Role::Promoting(_))),
-            7 => matches!(role, Some(Role::Primary(_))),
-            _ => arrived && self.route().moving.is_none(),
-        }
-    }
-
-    fn lose(&mut self, party: Party, from: ServerRef) {
-        let victim = match party {
-            Party::Old => from,
-            Party::New => server(4),
-            Party::Other => server(3),
-            Party::Leader => {
-                self.network.retain(|(to, _)| to.is_some());
-                self.leaderless = 200;
-                return;
-            }
-        };
-        if let Some(index) = self.servers.iter().position(|one| one.me == victim) {
-            self.crash_server(index);
-        }
-    }
-
-    /// Moves a replica while clients push, and kills `party` when the move reaches `step`.
-    fn run_move(mut self, from: ServerRef, step: u32, party: Party) -> Coverage {
-        self.faults_stopped = true;
-        while !self.servers[0]
-            .shard
-            .as_ref()
-            .is_some_and(|one| matches!(one.role(), Role::Primary(_)))
-        {
-            self.calm_step();
-        }
-        self.change(|route| route.moving = Some(Move { from, to: server(4) }));
-        let mut lost = false;
-        for _ in 0..CALM_STEPS {
-            if !lost && self.reached(step) {
-                lost = true;
-                self.lose(party, from);
-            }
-            self.leaderless = self.leaderless.saturating_sub(1);
-            self.calm_step();
-            if lost
-                && self.finished()
-                && self.leaderless == 0
-                && self.route().in_sync.len() >= REPLICAS
-            {
-                self.probe();
-                self.coverage.served = 1;
-                let primaries = self.servers.iter().filter_map(|one| one.shard.as_ref());
-                let primaries = primaries.filter(|shard| {
-                    matches!(shard.role(), Role::Primary(_)) && shard.epoch() == self.route().epoch
-                });
-                assert_eq!(primaries.count(), 1);
-                return self.coverage;
-            }
-        }
-        panic!("seed {}: {party:?} died at step {step}: {:?}", self.seed, self.route());
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-fn move_completes_or_aborts_if_any_party_dies_at_any_step() {
-    for from in [server(1), server(2)] {
-        // Moving a backup involves no promotion.
-        for step in STEPS.filter(|step| from == server(1) || !(6..8).contains(step)) {
-            for party in [Party::Old, Party::New, Party::Other, Party::Leader] {
-                let (mut moved, mut undone) = (0, 0);
-                for seed in 1..=4 {
-                    let coverage = Simulation::new(seed).run_move(from, step, party);
-                    (moved, undone) = (moved + coverage.moved, undone + coverage.moves_undone);
-                }
-                let message = format!(
-                    "{party:?} of the move from {from} died at step {step}: {moved} done, {undone} undone"
-                );
-                assert_eq!(moved + undone, 4, "{message}");
-                let must_complete = matches!(party, Party::Other | Party::Leader) || step == 8;
-                assert!(!must_complete || moved == 4, "{message}");
-            }
-        }
-    }
-}
-
 #[test]
 fn pushes_apply_exactly_once_under_crashes_and_network_faults() {
     let mut all = Coverage::default();
@@ -876,6 +785,8 @@ fn pushes_apply_exactly_once_under_crashes_and_network_faults() {
             checks: all.checks + one.checks,
             moved: all.moved + one.moved,
             moves_undone: all.moves_undone + one.moves_undone,
+            disk_reads: all.disk_reads + one.disk_reads,
+            compacted_bytes: all.compacted_bytes + one.compacted_bytes,
         };
     }
     // The schedules must be harsh, but not so harsh that nothing is left to check.
@@ -894,4 +805,5 @@ fn pushes_apply_exactly_once_under_crashes_and_network_faults() {
         "{all:?}"
     );
     assert!(moved > 50 && moves_undone > 100, "{all:?}");
+    assert!(all.disk_reads > 2_000 && all.compacted_bytes > 0, "{all:?}");
 }
