@@ -58,6 +58,9 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("ignore-roster", 1),
     ("apply-overflow", 1),
     ("count-stops", 1),
+    ("install-stale-row", 1),
+    ("snapshot-misses-spilled-row", 1),
+    ("ignore-row-checksum", 1),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

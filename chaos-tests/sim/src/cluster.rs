@@ -2,14 +2,17 @@
 //! parsing their options.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use downpour_client::Coordinators;
 use downpour_coordinator::raft::mem_disk::{MemDisk, StableStorage};
 use downpour_core::model::spec::JobSpec;
 use downpour_node::process::Node;
 use downpour_proto::transport::net::TcpListener;
+use downpour_ps::storage::disk::Disk;
 use turmoil::Sim;
 
+use crate::disk::ServerDisk;
 use crate::rng::Rng;
 use crate::shared::{Settings, Shared};
 use crate::system;
@@ -80,16 +83,27 @@ pub(crate) fn start(sim: &mut Sim<'_>, shared: &Rc<Shared>) {
             let down = shared.down.borrow().contains(name);
             let node = Node::default();
             shared.registries.borrow_mut().insert(name.into(), node.registry.clone());
+            let has_disk = !down && shared.servers_with_disk.contains(&name);
+            let disk = has_disk.then(|| new_disk(name, &shared));
             async move {
                 system::register_process(name, drift);
                 if !down {
-                    server(name, addresses(), node).await?;
+                    server(name, addresses(), disk, node).await?;
                     return Err(format!("{name} exited unexpectedly").into());
                 }
                 std::future::pending().await
             }
         });
     }
+}
+
+/// Returns the disk and the cache size for a process that starts on `host`.
+fn new_disk(host: &'static str, shared: &Shared) -> (Arc<Disk>, u64) {
+    let mut disks = shared.disks.borrow_mut();
+    let new = ServerDisk::new(host, Rng::new(shared.seed, 300_000 + disks.len() as u64));
+    let parts = (Arc::clone(&new.disk), new.cache_bytes);
+    disks.push(new);
+    parts
 }
 
 async fn coordinator(
@@ -114,16 +128,19 @@ async fn coordinator(
 pub(crate) async fn server(
     name: &str,
     coordinators: Vec<String>,
+    disk: Option<(Arc<Disk>, u64)>,
     node: Node,
 ) -> anyhow::Result<()> {
+    let (disk, cache_bytes) = disk.unzip();
     let mut config = downpour_ps::Config {
         name: name.into(),
         coordinators,
         data_threads: 2,
         check_interval_ms: CHECK_INTERVAL_MS,
+        disk_cache_bytes: cache_bytes.unwrap_or(0),
         ..Default::default()
     };
     config.common.advertise = Some(format!("{name}:{SERVER_PORT}"));
     let listener = TcpListener::bind(("0.0.0.0", SERVER_PORT)).await?;
-    downpour_ps::run(config, listener, node).await
+    downpour_ps::run_on(disk, config, listener, node).await
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::disk::Defect;
 use crate::rng::Rng;
 use crate::shared::Settings;
 
@@ -48,6 +49,8 @@ pub(crate) enum Kind {
     IsolateServers,
     /// The wall clock of one host or of all hosts jumps forward or back by up to a day.
     SetClocks,
+    /// The disk of a server has a defect for some time.
+    Disk(Defect),
     /// A shard moves, and the chosen party crashes at the chosen point. Used only with `--crash`.
     CrashDuringMove,
 }
@@ -56,6 +59,9 @@ impl Kind {
     /// Returns true if the fault can remove a server from its in-sync sets. Such a fault must wait
     /// until all sets are full, or a shard could lose its last replica.
     pub(crate) fn can_lose_replica(self) -> bool {
+        if let Kind::Disk(defect) = self {
+            return defect.can_lose_replica();
+        }
         matches!(
             self,
             Kind::KillServer
@@ -89,9 +95,10 @@ const REPLICA_LOSING: [Kind; 8] = [
     Kind::PauseServer,
 ];
 const MILD: [Kind; 4] = [Kind::HoldServers, Kind::HoldClient, Kind::ResetClient, Kind::Slow];
+const DAMAGING: [Defect; 3] = [Defect::FailedReads, Defect::FlippedBits, Defect::LostWrites];
 
 /// Returns the faults of a run in reverse order.
-pub(crate) fn schedule(rng: &mut Rng, setting: Settings) -> Vec<Kind> {
+pub(crate) fn schedule(rng: &mut Rng, setting: Settings, has_disks: bool) -> Vec<Kind> {
     let mut kinds = vec![
         rng.choose(&[Kind::KillServer, Kind::PartitionAndKillPrimary, Kind::PowerOffServer]),
         rng.choose(&REPLICA_LOSING),
@@ -112,6 +119,10 @@ pub(crate) fn schedule(rng: &mut Rng, setting: Settings) -> Vec<Kind> {
     }
     for _ in 0..1 + rng.below(3) {
         kinds.push(rng.choose(&MILD));
+    }
+    if has_disks {
+        kinds.push(Kind::Disk(rng.choose(&DAMAGING)));
+        kinds.push(Kind::Disk(rng.choose(&[Defect::Slow, Defect::FailedWrites])));
     }
     rng.shuffle(&mut kinds);
     kinds

@@ -14,6 +14,7 @@ use turmoil::Sim;
 
 use crate::cluster::{COORDINATORS, OTHERS, PROBES, SERVERS, SHARDS};
 use crate::crash::{Crash, Party, PlannedMove};
+use crate::disk::{Defect, ServerDisk};
 use crate::faults::{self, Kind};
 use crate::invariants::replicas;
 use crate::monitor::Observations;
@@ -57,6 +58,8 @@ enum Action {
     Latency(Duration),
     /// Shifts the host's wall clock by the given number of milliseconds.
     SetClock(Host, i64),
+    BreakDisk(Host, Defect),
+    RepairDisk(Host, Defect),
     /// Waits until the shard has a primary in an epoch later than `after`, and kills it after a
     /// random delay.
     KillSuccessor {
@@ -92,7 +95,9 @@ impl Injector {
         let mut rng = Rng::new(shared.seed, 1);
         let left = match shared.crash {
             Some(_) => vec![Kind::CrashDuringMove],
-            None => faults::schedule(&mut rng, shared.settings),
+            None => {
+                faults::schedule(&mut rng, shared.settings, !shared.servers_with_disk.is_empty())
+            }
         };
         Injector {
             shared: Rc::clone(shared),
@@ -172,6 +177,9 @@ impl Injector {
                 Action::Start(host) => hosts.contains(host),
                 Action::Repair(a, b) | Action::Release(a, b) => {
                     hosts.contains(a) || hosts.contains(b)
+                }
+                Action::RepairDisk(host, defect) => {
+                    defect.can_lose_replica() && hosts.contains(host)
                 }
                 Action::KillSuccessor { .. } => hosts == SERVERS,
                 _ => false,
@@ -348,6 +356,12 @@ impl Injector {
                     }
                 }
             }
+            Kind::Disk(defect) => {
+                let host = rng.choose(&shared.servers_with_disk);
+                let end = now + rng.millis(500, 4000);
+                self.plan(now, Action::BreakDisk(host, defect));
+                self.plan(end, Action::RepairDisk(host, defect));
+            }
             Kind::CrashDuringMove => {
                 let (Some(crash), Some(planned)) = (shared.crash, planned(&observed, shard)) else {
                     return false;
@@ -401,6 +415,8 @@ impl Injector {
             Action::Reset(a, b) => net::reset(sim.lookup(a), sim.lookup(b)),
             Action::Latency(max) => sim.set_max_message_latency(max),
             Action::SetClock(host, by_ms) => system::set_wall_clock(host, by_ms),
+            Action::BreakDisk(host, defect) => self.with_disk(host, |disk| disk.add_defect(defect)),
+            Action::RepairDisk(host, defect) => self.with_disk(host, |disk| disk.repair(defect)),
             Action::KillSuccessor { shard, after, until, once } => {
                 let observed = self.shared.observed.borrow();
                 let route = observed.job.as_ref().and_then(|job| job.shards.get(shard));
@@ -444,11 +460,20 @@ impl Injector {
             Action::Latency(_)
                 | Action::SetClock(..)
                 | Action::Reset(..)
+                | Action::BreakDisk(_, Defect::FailedWrites)
+                | Action::RepairDisk(_, Defect::FailedWrites)
                 | Action::KillSuccessor { .. }
                 | Action::Crash { .. }
         );
         if seen_by_servers {
             self.last_disruption = now;
+        }
+    }
+
+    /// Calls `change` with the disk of the latest process of `host`.
+    fn with_disk(&self, host: Host, change: impl FnOnce(&ServerDisk)) {
+        if let Some(disk) = self.shared.disks.borrow().iter().rfind(|disk| disk.host == host) {
+            change(disk);
         }
     }
 

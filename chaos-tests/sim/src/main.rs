@@ -3,10 +3,11 @@
 //! network and the disks are simulated, and the seed determines every byte of a run.
 //!
 //! `run` simulates one seed. `system` replaces the system clock and random numbers, `cluster`
-//! creates the hosts, `faults` schedules the faults and `inject` injects them. Alternatively,
-//! `crash` crashes one party at one point of a shard move. `clients` send pushes that can be
-//! counted, `zombie` pushes on closed sessions, and `monitor` watches the committed state. Each
-//! file in `invariants` checks one invariant. `many` runs seeds in parallel, one process each.
+//! creates the hosts and `disk` the servers' disks, `faults` schedules the faults and `inject`
+//! injects them. Alternatively, `crash` crashes one party at one point of a shard move. `clients`
+//! send pushes that can be counted, `zombie` pushes on closed sessions, and `monitor` watches the
+//! committed state. Each file in `invariants` checks one invariant. `many` runs seeds in parallel,
+//! one process each.
 //!
 //! The binary requires the `sim` feature. `cargo xtask sim` builds and runs it.
 
@@ -14,6 +15,7 @@ mod clients;
 mod cluster;
 mod convergence;
 mod crash;
+mod disk;
 mod faults;
 mod inject;
 mod invariants;

@@ -28,6 +28,46 @@ pub(crate) struct Events {
     pub(crate) records: u64,
     pub(crate) skipped_records: u64,
     pub(crate) pushes_acked: u64,
+    #[serde(flatten)]
+    pub(crate) disks: DiskEvents,
+}
+
+/// Event counts of all servers' disks.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct DiskEvents {
+    pub(crate) spilled_bytes: u64,
+    /// Reads outside a shard's lock, and under it.
+    pub(crate) fetched_reads: u64,
+    pub(crate) blocking_reads: u64,
+    pub(crate) compacted_bytes: u64,
+    /// Segments of cold rows that were fetched for a snapshot.
+    pub(crate) snapshot_reads: u64,
+    pub(crate) damaged_replicas: u64,
+    pub(crate) disk_errors: u64,
+}
+
+impl DiskEvents {
+    pub(crate) fn add(&mut self, other: DiskEvents) {
+        self.spilled_bytes += other.spilled_bytes;
+        self.fetched_reads += other.fetched_reads;
+        self.blocking_reads += other.blocking_reads;
+        self.compacted_bytes += other.compacted_bytes;
+        self.snapshot_reads += other.snapshot_reads;
+        self.damaged_replicas += other.damaged_replicas;
+        self.disk_errors += other.disk_errors;
+    }
+}
+
+impl fmt::Display for DiskEvents {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "spilled bytes: {}", self.spilled_bytes)?;
+        writeln!(f, "fetched reads: {}", self.fetched_reads)?;
+        writeln!(f, "blocking reads: {}", self.blocking_reads)?;
+        writeln!(f, "compacted bytes: {}", self.compacted_bytes)?;
+        writeln!(f, "reads for snapshots: {}", self.snapshot_reads)?;
+        writeln!(f, "damaged replicas: {}", self.damaged_replicas)?;
+        writeln!(f, "disk errors: {}", self.disk_errors)
+    }
 }
 
 impl fmt::Display for Events {
@@ -40,7 +80,8 @@ impl fmt::Display for Events {
         writeln!(f, "rollbacks: {}", self.rollbacks)?;
         writeln!(f, "records: {}", self.records)?;
         writeln!(f, "skipped records: {}", self.skipped_records)?;
-        writeln!(f, "acknowledged pushes: {}", self.pushes_acked)
+        writeln!(f, "acknowledged pushes: {}", self.pushes_acked)?;
+        write!(f, "{}", self.disks)
     }
 }
 
@@ -95,6 +136,10 @@ impl fmt::Display for Report {
         writeln!(f, "seeds with leader changes: {}", with.leader_changes)?;
         writeln!(f, "seeds with snapshots: {}", with.snapshots)?;
         writeln!(f, "seeds with rollbacks: {}", with.rollbacks)?;
+        writeln!(f, "seeds with fetches: {}", with.fetches)?;
+        writeln!(f, "seeds with compactions: {}", with.compactions)?;
+        writeln!(f, "seeds with cold rows in snapshots: {}", with.cold_snapshots)?;
+        writeln!(f, "seeds with damaged replicas: {}", with.damage)?;
         writeln!(f, "fewest acknowledged pushes in a seed: {}", self.pushes_acked_min)?;
         writeln!(f, "fewest faults in a seed: {}", self.faults_min)?;
         writeln!(f, "elapsed time: {:.1} s", self.seconds)
@@ -110,6 +155,10 @@ pub(crate) struct SeedsWith {
     pub(crate) snapshots: u64,
     #[serde(rename = "set_backs")]
     pub(crate) rollbacks: u64,
+    pub(crate) fetches: u64,
+    pub(crate) compactions: u64,
+    pub(crate) cold_snapshots: u64,
+    pub(crate) damage: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -124,6 +173,9 @@ pub(crate) struct Failure {
 const COVERAGE_SEEDS_MIN: u64 = 20;
 /// Minimum percentage of seeds in which each kind of event must occur.
 const COVERAGE_PCT: u64 = 80;
+/// The same for the events of disks, which some seeds lack, and for damage, which a read must find.
+const DISK_COVERAGE_PCT: u64 = 50;
+const DAMAGE_COVERAGE_PCT: u64 = 25;
 /// Minimum number of acknowledged pushes in every seed.
 const PUSHES_ACKED_MIN: u64 = 200;
 const FAULTS_MIN: u64 = 5;
@@ -131,13 +183,18 @@ const FAULTS_MIN: u64 = 5;
 impl Report {
     /// Returns a kind of event that was too rare for these seeds to be conclusive, if any.
     pub(crate) fn coverage_gap(&self) -> Option<&'static str> {
-        let too_rare = |seeds: u64| seeds * 100 < self.seeds * COVERAGE_PCT;
+        let is_below = |seeds: u64, percent: u64| seeds * 100 < self.seeds * percent;
+        let too_rare = |seeds: u64| is_below(seeds, COVERAGE_PCT);
         let with = &self.seeds_with;
         let lacks = [
             (too_rare(with.promotions), "promotions"),
             (too_rare(with.in_sync_changes), "in-sync set changes"),
             (too_rare(with.leader_changes), "leader changes"),
             (too_rare(with.snapshots), "snapshots"),
+            (is_below(with.fetches, DISK_COVERAGE_PCT), "fetches of cold rows"),
+            (is_below(with.compactions, DISK_COVERAGE_PCT), "compactions"),
+            (is_below(with.cold_snapshots, DISK_COVERAGE_PCT), "snapshots with cold rows"),
+            (is_below(with.damage, DAMAGE_COVERAGE_PCT), "damaged replicas"),
             (self.events.skipped_records == 0, "skipped records"),
             (self.pushes_acked_min < PUSHES_ACKED_MIN, "acknowledged pushes"),
             (self.faults_min < FAULTS_MIN, "faults"),
@@ -165,6 +222,12 @@ impl Report {
         self.seeds_with.leader_changes += u64::from(outcome.events.leader_changes > 0);
         self.seeds_with.snapshots += u64::from(outcome.events.snapshots > 0);
         self.seeds_with.rollbacks += u64::from(outcome.events.rollbacks > 0);
+        let disks = outcome.events.disks;
+        self.events.disks.add(disks);
+        self.seeds_with.fetches += u64::from(disks.fetched_reads > 0);
+        self.seeds_with.compactions += u64::from(disks.compacted_bytes > 0);
+        self.seeds_with.cold_snapshots += u64::from(disks.snapshot_reads > 0);
+        self.seeds_with.damage += u64::from(disks.damaged_replicas > 0);
         let least = |least: u64, value| if first { value } else { least.min(value) };
         if outcome.failure.is_none() || first {
             self.pushes_acked_min = least(self.pushes_acked_min, outcome.events.pushes_acked);

@@ -16,11 +16,11 @@ use turmoil::{Builder, Sim};
 use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
-    acknowledged, coordinators, epochs, handover, isolated, lifecycle, min_in_sync, moves, ramp,
-    records, replicas, reshard, rounds, slow, tasks,
+    acknowledged, coordinators, disks, epochs, handover, isolated, lifecycle, min_in_sync, moves,
+    ramp, records, replicas, reshard, rounds, slow, tasks,
 };
 use crate::options::{Format, Run};
-use crate::report::{self, Events, Outcome};
+use crate::report::{self, DiskEvents, Events, Outcome};
 use crate::shared::{Phase, Shared};
 use crate::{clients, monitor, system, tuner, zombie};
 
@@ -126,6 +126,7 @@ fn simulate(run: Run) -> Outcome {
     if shared.violations.borrow().is_empty() {
         acknowledged::check(&shared);
         moves::check(&shared);
+        disks::check(&shared);
         handover::check(&shared);
     }
     let observed = shared.observed.borrow();
@@ -144,10 +145,28 @@ fn simulate(run: Run) -> Outcome {
             records: shared.records.get(),
             skipped_records: shared.skipped_records.get(),
             pushes_acked: shared.acknowledged.get(),
+            disks: disk_events(&shared),
         },
         simulated_ms: sim.elapsed().as_millis() as u64,
         fingerprint: fingerprint(&sim, &observed),
     }
+}
+
+fn disk_events(shared: &Shared) -> DiskEvents {
+    let mut events = DiskEvents::default();
+    for disk in shared.disks.borrow().iter() {
+        let stats = disk.stats();
+        events.add(DiskEvents {
+            spilled_bytes: stats.spilled_bytes,
+            fetched_reads: stats.reads - stats.blocking_reads,
+            blocking_reads: stats.blocking_reads,
+            compacted_bytes: stats.compacted_bytes,
+            snapshot_reads: stats.snapshot_reads,
+            damaged_replicas: stats.damaged_replicas,
+            disk_errors: stats.errors,
+        });
+    }
+    events
 }
 
 /// Returns a hash of the final state, which almost any divergence between two runs changes.

@@ -8,6 +8,7 @@ use downpour_node::metrics::Registry;
 use downpour_probe::Tally;
 
 use crate::crash::{Crash, PlannedMove};
+use crate::disk::{self, ServerDisk};
 use crate::monitor::Observations;
 use crate::options::Run;
 use crate::rng::Rng;
@@ -95,6 +96,9 @@ pub(crate) struct Shared {
     pub(crate) down: RefCell<BTreeSet<String>>,
     /// The metrics registry of each server's latest process.
     pub(crate) registries: RefCell<BTreeMap<String, Registry>>,
+    pub(crate) servers_with_disk: Vec<&'static str>,
+    /// The disks of all their processes so far, in the order of their starts.
+    pub(crate) disks: RefCell<Vec<ServerDisk>>,
 }
 
 impl Shared {
@@ -121,6 +125,8 @@ impl Shared {
             violations: RefCell::default(),
             down: RefCell::default(),
             registries: RefCell::default(),
+            servers_with_disk: disk::servers_with_disk(run.seed),
+            disks: RefCell::default(),
         }
     }
 

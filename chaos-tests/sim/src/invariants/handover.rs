@@ -102,7 +102,7 @@ fn start(
         }
     });
     sim.host(server, move || async move {
-        Ok(cluster::server(server, vec![address(coordinator)], Node::default()).await?)
+        Ok(cluster::server(server, vec![address(coordinator)], None, Node::default()).await?)
     });
 }
 

@@ -15,7 +15,11 @@ pub(crate) fn check(shared: &Shared) {
     let observed = shared.observed.borrow();
     let Some(job) = &observed.job else { return };
     let mut by_shard = BTreeMap::<_, Vec<_>>::new();
-    for replica in inspect::replicas() {
+    let disk_reads = || shared.disks.borrow().iter().map(|disk| disk.stats().reads).sum::<u64>();
+    let reads_before = disk_reads();
+    let replicas = inspect::replicas();
+    assert_eq!(disk_reads(), reads_before, "a digest has read a disk, which changes the run");
+    for replica in replicas {
         let route = job.route(replica.shard).filter(|_| replica.job == job.job);
         if route.is_some_and(|route| route.in_sync.contains(&replica.server)) {
             by_shard.entry(replica.shard).or_default().push(replica);
