@@ -99,7 +99,7 @@ pub struct Disk {
 }
 
 impl v1::DiskLoad {
-    /// Returns true if the disk takes no more rows. Compaction keeps freeing a little space.
+    /// Returns true if the disk takes hardly any more rows.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.free_bytes <= self.limit_bytes / 100

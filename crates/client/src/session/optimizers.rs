@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use downpour_core::cluster::capacity::Space;
 use downpour_core::cluster::view::JobView;
 use downpour_core::id::ShardId;
 use downpour_core::model::item_set;
@@ -168,9 +167,9 @@ fn check_memory(
         };
         let hosted: u64 = reports.iter().filter(is_hosted).map(|report| report.bytes).sum();
         let more = (hosted as f64 * growth) as u64;
-        let memory_bytes = load.memory_limit.saturating_sub(load.memory_bytes);
-        let space = Space { memory_bytes, disk_bytes: load.disk.map_or(0, |disk| disk.free_bytes) };
-        if load.memory_limit > 0 && more > memory_bytes.saturating_add(space.disk_row_bytes()) {
+        let free_memory = load.memory_limit.saturating_sub(load.memory_bytes);
+        let free_disk = load.disk.map_or(0, |disk| disk.free_bytes);
+        if load.memory_limit > 0 && more > free_memory.saturating_add(free_disk) {
             let limit = if load.disk.is_some() { "disk" } else { "memory" };
             let problem = format!(
                 "the larger rows need up to {} MiB more on node {}, which would exceed its {limit} \

@@ -75,8 +75,7 @@ pub struct Space {
 
 impl Space {
     /// Returns the bytes of rows that the disk space can take.
-    #[must_use]
-    pub fn disk_row_bytes(self) -> u64 {
+    fn disk_row_bytes(self) -> u64 {
         (self.disk_bytes as f64 / DISK_BYTES_PER_BYTE) as u64
     }
 
