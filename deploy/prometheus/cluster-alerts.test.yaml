@@ -188,6 +188,49 @@ tests:
         exp_alerts:
           - exp_labels: {instance: bad, severity: warning}
             exp_annotations: {summary: A replica differed from its primary on server bad.}
+  # One disk is in trouble, one is fine, and one server has none.
+  - interval: 1m
+    input_series:
+      - {series: 'downpour_ps_disk_used_bytes{instance="bad"}', values: 90x20}
+      - {series: 'downpour_ps_disk_limit_bytes{instance="bad"}', values: 100x20}
+      - {series: 'downpour_ps_disk_used_bytes{instance="good"}', values: 50x20}
+      - {series: 'downpour_ps_disk_limit_bytes{instance="good"}', values: 100x20}
+      - {series: 'downpour_ps_disk_used_bytes{instance="none"}', values: 0x20}
+      - {series: 'downpour_ps_disk_limit_bytes{instance="none"}', values: 0x20}
+      - {series: 'downpour_ps_disk_errors_total{instance="bad"}', values: 0x15 1x4}
+      - {series: 'downpour_ps_disk_errors_total{instance="good"}', values: 0x20}
+      - {series: 'downpour_ps_disk_lookups_total{instance="bad"}', values: 0+100x20}
+      - {series: 'downpour_ps_disk_misses_total{instance="bad"}', values: 0+60x20}
+      - {series: 'downpour_ps_disk_lookups_total{instance="good"}', values: 0+100x20}
+      - {series: 'downpour_ps_disk_misses_total{instance="good"}', values: 0+10x20}
+      - {series: 'downpour_ps_disk_lookups_total{instance="none"}', values: 0x20}
+      - {series: 'downpour_ps_disk_misses_total{instance="none"}', values: 0x20}
+      - {series: 'downpour_ps_disk_fetch_seconds_bucket{instance="bad", le="0.1"}', values: 0x20}
+      - {series: 'downpour_ps_disk_fetch_seconds_bucket{instance="bad", le="1"}', values: 0+10x20}
+      - {series: 'downpour_ps_disk_fetch_seconds_bucket{instance="bad", le="+Inf"}', values: 0+10x20}
+      - {series: 'downpour_ps_disk_fetch_seconds_bucket{instance="good", le="0.1"}', values: 0+10x20}
+      - {series: 'downpour_ps_disk_fetch_seconds_bucket{instance="good", le="+Inf"}', values: 0+10x20}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: DownpourDiskFilling
+        exp_alerts:
+          - exp_labels: {instance: bad, severity: warning}
+            exp_annotations: {summary: The rows of server bad take more than 70% of its disk.}
+      - eval_time: 20m
+        alertname: DownpourDiskErrors
+        exp_alerts:
+          - exp_labels: {instance: bad, severity: warning}
+            exp_annotations: {summary: Server bad could not read or write rows on its disk.}
+      - eval_time: 20m
+        alertname: DownpourDiskSlow
+        exp_alerts:
+          - exp_labels: {instance: bad, severity: warning}
+            exp_annotations: {summary: Requests to server bad wait more than 250 ms for its disk.}
+      - eval_time: 20m
+        alertname: DownpourHitRateLow
+        exp_alerts:
+          - exp_labels: {instance: bad, severity: warning}
+            exp_annotations: {summary: Server bad reads more than half of the requested rows from its disk.}
   # One stream stalls and loses quality after an hour, and the other goes on.
   - interval: 1m
     input_series:

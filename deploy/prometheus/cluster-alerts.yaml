@@ -110,6 +110,34 @@ groups:
           severity: warning
         annotations:
           summary: Server {{ $labels.instance }} is out of memory and rejects new keys.
+      # A disk is full once its current rows take 75%. Old versions of rows take the rest.
+      - alert: DownpourDiskFilling
+        expr: downpour_ps_disk_used_bytes / (downpour_ps_disk_limit_bytes > 0) > 0.7
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The rows of server {{ $labels.instance }} take more than 70% of its disk.
+      - alert: DownpourDiskErrors
+        expr: increase(downpour_ps_disk_errors_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Server {{ $labels.instance }} could not read or write rows on its disk.
+      - alert: DownpourDiskSlow
+        expr: histogram_quantile(0.99, rate(downpour_ps_disk_fetch_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Requests to server {{ $labels.instance }} wait more than 250 ms for its disk.
+      - alert: DownpourHitRateLow
+        expr: rate(downpour_ps_disk_misses_total[5m]) / rate(downpour_ps_disk_lookups_total[5m]) > 0.5
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Server {{ $labels.instance }} reads more than half of the requested rows from its disk.
       - alert: DownpourNonFiniteUpdates
         expr: increase(downpour_ps_not_stored_elements_total[10m]) > 0
         labels:

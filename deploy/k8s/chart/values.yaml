@@ -34,6 +34,12 @@ server:
   # The chart derives `data_threads` and `memory_limit` from these.
   cpu: 1
   memory: 1Gi
+  # The size of a volume for the rows that do not fit into memory, such as 500Gi. The chart derives
+  # `disk_limit` from it. If it is empty, all rows stay in memory.
+  disk: ""
+  # The storage class of that volume, which should be a local SSD. If it is empty, the volume is an
+  # emptyDir on the node's own disk.
+  diskClassName: ""
   # Settings, as the DOWNPOUR_* variables of `downpour-ps --help`.
   env: {}
 

@@ -18,6 +18,7 @@ from manifests import ROOT, Objects, Pod, chart_command, environment, quantity, 
 VERSIONS = ("1.29", "1.37")
 LABELS = {f"app.kubernetes.io/{name}" for name in ("name", "instance", "version", "component", "part-of", "managed-by")}
 MEMORY_FRACTION = 0.9
+DISK_FRACTION = 0.9
 # Exit status of a worker after `psctl worker evict`.
 EVICTED = 76
 # Exit status of a Python worker after SIGTERM.
@@ -36,11 +37,13 @@ RELEASES = {
     "ads": (
         f"--values={ROOT}/chart/examples/gpu.yaml",
         "--set=server.env.DOWNPOUR_TRANSFER_BYTES_PER_S=100000000",
+        "--set=server.disk=2Ti,server.diskClassName=local-ssd",
         "--set=serving.tlsSecret=ads-serve-tls",
     ),
     "feed": (
         f"--values={ROOT}/chart/examples/trial.yaml",
         "--set=storage.bucket=s3://bucket/feed",
+        "--set=server.disk=500Gi",
         "--set=serving.groups.b.servers=6,serving.groups.b.copies=3,serving.groups.b.resources.requests.cpu=4",
         "--set=serving.activeGroup=b",
     ),
@@ -48,6 +51,8 @@ RELEASES = {
 OPTIONAL_PARTS = "--set=serving.job=clicks,serving.groups.a.servers=3,podMonitor.enabled=true,certManager=true"
 # Changes to OPTIONAL_PARTS that the chart must refuse, and words of each error.
 REFUSED_VALUES = {
+    "server.disk=500G": "whole number of Gi or Ti",
+    "server.diskClassName=local-ssd": "needs server.disk",
     "serving.activeGroup=b": "no such group",
     "serving.activeGroup=a,serving.groups.a.servers=0": "no such group",
     "serving.job=": "needs serving.job",
@@ -76,6 +81,7 @@ def main():
         names = (f"{combination[0]}/setup", *combination)
         report(" + ".join(combination), check_overlay(Objects([item for name in names for item in rendered[name]])))
     report("cert-manager", check_certificates())
+    report("disk", check_disk_component())
     report("chart", check_chart())
     report("values", check_refused_values())
     report("run", check_run())
@@ -113,6 +119,37 @@ def check_lifetimes(name, kinds):
         yield "move the namespace and the claims to setup/, so that `kubectl delete -k` keeps the checkpoints"
     if {"Job", "StatefulSet"} <= kinds:
         yield "move the Job to training/, because its immutable template would block upgrades"
+
+
+def check_disk_component():
+    with tempfile.TemporaryDirectory() as directory:
+        paths = [ROOT / "overlays/prod", ROOT / "components/disk"]
+        overlay, component = (os.path.relpath(path, Path(directory).resolve()) for path in paths)
+        Path(directory, "kustomization.yaml").write_text(f"resources: [{overlay}]\ncomponents: [{component}]")
+        objects = Objects(render(directory))
+    validate_schemas("disk", objects.of("StatefulSet"))
+    (server,) = (pod for pod in objects.pods() if pod.component == "parameter-server")
+    if "DOWNPOUR_DISK" not in environment(server.spec["containers"][0], objects):
+        yield "the servers have no disk"
+    yield from check_disk(server, objects)
+
+
+def check_disk(pod, objects):
+    (container,) = pod.spec["containers"]
+    variables = environment(container, objects)
+    if "DOWNPOUR_DISK" not in variables:
+        return
+    (mount,) = (mount for mount in container["volumeMounts"] if mount["mountPath"] == variables["DOWNPOUR_DISK"])
+    (volume,) = (volume for volume in pod.spec["volumes"] if volume["name"] == mount["name"])
+    if "emptyDir" in volume:
+        size = volume["emptyDir"]["sizeLimit"]
+        if container["resources"]["requests"].get("ephemeral-storage") != size:
+            yield "the request for ephemeral storage must equal the size of the volume for rows"
+    else:
+        size = volume["ephemeral"]["volumeClaimTemplate"]["spec"]["resources"]["requests"]["storage"]
+    fraction = int(variables["DOWNPOUR_DISK_LIMIT"]) / quantity(size)
+    if not DISK_FRACTION - 0.01 < fraction <= DISK_FRACTION:
+        yield f"DOWNPOUR_DISK_LIMIT is {fraction:.3f} of the volume, expected {DISK_FRACTION}"
 
 
 def check_certificates():
@@ -495,6 +532,7 @@ def check_server(pod, objects):
             yield "the memory request must equal the limit"
         if settings["data_threads"] != max(1, int(quantity(resources["requests"]["cpu"]))):
             yield "data_threads must equal the CPU request"
+    yield from check_disk(pod, objects)
     if settings.get("insecure"):
         yield "remove `insecure`"
     if pod.component == "coordinator":

@@ -38,6 +38,14 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{ div (mul (regexFind "[0-9]+" .) (hasSuffix "Gi" . | ternary 1024 1) 1048576 9) 10 }}
 {{- end }}
 
+{{/* 90% of a server's volume for rows, in bytes. The rest is for the file system. */}}
+{{- define "downpour.diskLimit" -}}
+{{- if not (regexMatch "^[1-9][0-9]*[GT]i$" (toString .)) }}
+{{- fail (printf "server.disk is %v; use a whole number of Gi or Ti, such as 500Gi" .) }}
+{{- end -}}
+{{ div (mul (regexFind "[0-9]+" .) (hasSuffix "Ti" . | ternary 1024 1) 1073741824 9) 10 }}
+{{- end }}
+
 {{/* The text of a variable. Helm would print a large number in scientific notation. */}}
 {{- define "downpour.text" -}}
 {{ kindIs "string" . | ternary . (toJson .) | quote }}

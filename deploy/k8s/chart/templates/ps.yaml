@@ -93,6 +93,14 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            {{- if .Values.server.disk }}
+            - name: DOWNPOUR_DISK
+              value: /rows
+            - name: DOWNPOUR_DISK_LIMIT
+              value: {{ include "downpour.diskLimit" .Values.server.disk | quote }}
+            {{- else if .Values.server.diskClassName }}
+            {{- fail "server.diskClassName needs server.disk, the size of the volume" }}
+            {{- end }}
             {{- include "downpour.env" .Values.server.env }}
           envFrom:
             - configMapRef:
@@ -142,6 +150,9 @@ spec:
             requests:
               cpu: {{ quote .Values.server.cpu }}
               memory: {{ .Values.server.memory }}
+              {{- if and .Values.server.disk (not .Values.server.diskClassName) }}
+              ephemeral-storage: {{ .Values.server.disk }}
+              {{- end }}
             limits:
               memory: {{ .Values.server.memory }}
           {{- include "downpour.containerSecurity" . | nindent 10 }}
@@ -156,7 +167,27 @@ spec:
             - name: checkpoints
               mountPath: /checkpoints
             {{- end }}
+            {{- if .Values.server.disk }}
+            - name: rows
+              mountPath: /rows
+            {{- end }}
       volumes:
+        {{- if .Values.server.diskClassName }}
+        # The rows are scratch data, so their claim ends with the pod.
+        - name: rows
+          ephemeral:
+            volumeClaimTemplate:
+              spec:
+                accessModes: [ReadWriteOnce]
+                storageClassName: {{ .Values.server.diskClassName }}
+                resources:
+                  requests:
+                    storage: {{ .Values.server.disk }}
+        {{- else if .Values.server.disk }}
+        - name: rows
+          emptyDir:
+            sizeLimit: {{ .Values.server.disk }}
+        {{- end }}
         - name: config
           configMap:
             name: {{ .Release.Name }}-ps-config
