@@ -79,6 +79,7 @@ nav:
       - Elastic workers: guides/elastic-workers.md
       - Train over a network: guides/network.md
       - Big models: guides/big-models.md
+      - Keep rows on disk: guides/rows-on-disk.md
       - Tuning: guides/tuning.md
       - Tracing: guides/tracing.md
   - Migration:

@@ -41,6 +41,7 @@ SLOW = (
     "guides/gpus.md",
     "guides/hyperparameters.md",
     "guides/resume.md",
+    "guides/rows-on-disk.md",
     "guides/serving.md",
     "guides/tuning.md",
     "guides/warm-start.md",
