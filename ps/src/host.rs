@@ -1,10 +1,13 @@
 //! The I/O shell that hosts shards: membership, leases, replication and checkpoints.
 
+pub(crate) mod cache;
 pub(crate) mod checkpoint;
 pub(crate) mod coordinators;
+mod damage;
 pub(crate) mod eviction;
 mod final_save;
 pub(crate) mod for_job;
+pub(crate) mod gate;
 pub(crate) mod hosted;
 #[cfg(feature = "sim")]
 pub mod inspect;

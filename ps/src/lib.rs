@@ -19,6 +19,10 @@
 //! the log. The state machine decides when to propose the learner for the in-sync set
 //! ([`shard::Proposal`]).
 //!
+//! **Rows on disk.** `cache` spills rows to the [`storage::disk`] when memory is short, and `gate`
+//! fetches those of a request before the shard sees it. `damage` retires a replica that cannot read
+//! a row back.
+//!
 //! All decisions are made in [`shard`] and [`shard::state`], which use no clock, network or async
 //! code. The coordinator decides placement; nothing in this crate chooses a primary.
 

@@ -1,10 +1,13 @@
 //! The parameter server's `/metrics`.
 
+mod disk;
 pub(crate) mod staleness;
 
 use downpour_node::metrics::{
     CounterVec, Gauge, Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry,
 };
+
+use self::disk::DiskMetrics;
 
 /// The metrics of one process. Metric names end in their unit.
 #[derive(Clone, Debug)]
@@ -41,6 +44,7 @@ pub(crate) struct ServerMetrics {
     pub(crate) unacknowledged_bytes: IntGauge,
     pub(crate) rows: IntGauge,
     pub(crate) parameter_bytes: IntGauge,
+    pub(crate) disk: DiskMetrics,
 }
 
 impl ServerMetrics {
@@ -167,8 +171,9 @@ impl ServerMetrics {
             rows: gauge("downpour_ps_rows", "Embedding table rows, including backups"),
             parameter_bytes: gauge(
                 "downpour_ps_parameter_bytes",
-                "Bytes of rows, admission counters and dense blocks, including backups",
+                "Bytes of rows, admission counters and dense blocks in memory, including backups",
             ),
+            disk: DiskMetrics::new(metrics),
         }
     }
 }

@@ -13,6 +13,7 @@
 pub(crate) mod assembler;
 mod attachments;
 mod clocks;
+mod damage;
 mod eviction;
 mod learner;
 pub(crate) mod log;
@@ -336,6 +337,12 @@ impl Shard {
         &self.state
     }
 
+    /// Returns the state, so that its rows can move between memory and disk. The caller may change
+    /// nothing that is replicated.
+    pub(crate) fn state_mut(&mut self) -> &mut ShardState {
+        &mut self.state
+    }
+
     /// Returns the number of records retained for in-sync replicas, and the bytes of all retained
     /// records including the learner's.
     #[must_use]
@@ -630,13 +637,14 @@ impl Shard {
     /// exhausted, always returns the end chunk.
     ///
     /// # Errors
-    /// Fails if the snapshot was closed or the shard is no longer served here.
+    /// Fails if the snapshot was closed, the shard is no longer served here, or it is damaged.
     pub fn read_snapshot(
         &mut self,
         id: SnapshotId,
         bytes_max: usize,
     ) -> Result<Chunk, SnapshotClosed> {
-        self.state.read_snapshot(id, bytes_max)
+        let chunk = self.state.read_snapshot(id, bytes_max)?;
+        if self.is_damaged() { Err(SnapshotClosed) } else { Ok(chunk) }
     }
 
     /// Returns true if the data saved for snapshots has reached half its limit. Pushes will stall

@@ -80,9 +80,10 @@ pub(crate) async fn run(
         host.spawn("replica monitor", monitor::run(Arc::clone(&host)));
         host.spawn("checkpoint", take::run(Arc::clone(&host)));
         host.spawn("eviction", super::eviction::run(Arc::clone(&host)));
+        host.spawn("cache", super::cache::run(Arc::clone(&host)));
         host.spawn("ping", ping_while_slow(Arc::clone(&host)));
         host.spawn("watch", watch(Arc::clone(&host)));
-        let fenced = token.run_until_cancelled(heartbeats(&host, heartbeat)).await;
+        let fenced = host.token.run_until_cancelled(heartbeats(&host, heartbeat)).await;
         current.store(None);
         host.end();
         if fenced.is_some() {

@@ -28,12 +28,15 @@ use tonic::Status;
 use tracing::{info, warn};
 
 use crate::config::Config;
+use crate::host::cache::Cache;
 use crate::host::checkpoint::checks::StoreChecks;
 use crate::host::checkpoint::failures::FileFailures;
 use crate::host::checkpoint::loads::Loads;
 use crate::host::checkpoint::reshard::{self, NewShards};
 use crate::host::checkpoint::restore;
 use crate::host::coordinators::Coordinators;
+use crate::host::damage;
+use crate::host::gate::Reads;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::lease::{BootTime, Lease};
 use crate::host::memory_usage::MemoryUsage;
@@ -50,7 +53,7 @@ use crate::pacing::Pacer;
 use crate::shard::state::{RejectedNewKeys, ShardState, Staleness};
 use crate::shard::{EvictionReason, NotServed, Redirect, Role, Shard};
 use crate::storage::disk::Disk;
-use crate::storage::memory::Memory;
+use crate::storage::memory::{HEADROOM_DIVISOR, Memory};
 
 /// State shared by all incarnations of this process.
 #[derive(Debug)]
@@ -74,6 +77,8 @@ pub(crate) struct ServerState {
     pub(crate) process: Arc<Process>,
     pub(crate) lease: Lease,
     pub(crate) usage: MemoryUsage,
+    pub(crate) cache: Cache,
+    pub(crate) reads: Reads,
     pub(crate) peers: Peers,
     pub(crate) loads: Loads,
     pub(crate) new_shards: NewShards,
@@ -83,7 +88,7 @@ pub(crate) struct ServerState {
     /// The last round reported by each job's shard 0.
     pub(crate) rounds: RoundCache,
     pub(crate) traced: TracedWork,
-    /// Canceled when this incarnation ends.
+    /// Canceled when this incarnation ends. Canceling it ends the incarnation.
     pub(crate) token: CancellationToken,
     /// The hosted replicas, looked up for each request part. Keys are few and come from the
     /// coordinators, so a fast fixed-seed hash is safe.
@@ -106,6 +111,8 @@ impl ServerState {
             process,
             lease,
             usage: MemoryUsage::default(),
+            cache: Cache::default(),
+            reads: Reads::default(),
             peers: Peers::default(),
             loads: Loads::new(),
             new_shards: NewShards::default(),
@@ -149,9 +156,15 @@ impl ServerState {
         self.shards.is_empty()
     }
 
-    /// Returns the bytes available on this server for the new rows of one push.
+    pub(crate) fn replica_count(&self) -> usize {
+        self.shards.len()
+    }
+
+    /// Returns the bytes available on this server for the new rows of one push, after those that
+    /// are reserved for the ends of open rounds.
     pub(crate) fn headroom(&self) -> u64 {
-        self.process.memory.headroom(self.usage.rounds.reserved() as u64)
+        let reserved = self.usage.rounds.reserved() as u64;
+        self.free_bytes().map_or(u64::MAX, |free| free.saturating_sub(reserved) / HEADROOM_DIVISOR)
     }
 
     /// Returns true if the retained log has reached its byte limit.
@@ -370,6 +383,7 @@ impl ServerState {
         let mut shard = hosted.shard.lock();
         let (_, kept) = shard.log_size();
         let result = call(&mut shard);
+        let damage = shard.remove_if_damaged();
         self.usage.update(&hosted.round_bytes, &shard, kept);
         let effects = shard.take_effects();
         let peers: Vec<ServerRef> = match shard.wait_set() {
@@ -422,6 +436,9 @@ impl ServerState {
         }
         if effects.removed {
             self.drop_replica(hosted, epoch);
+        }
+        if let Some(damage) = damage {
+            damage::leave(self, hosted, &damage);
         }
         result
     }

@@ -23,8 +23,9 @@ pub(super) async fn write(
         return Err(not_served());
     }
     let basis = (PrimaryEpoch(request.epoch), request.view_version);
+    // Attachments never move to a disk, so rows make room for all chunks at once.
+    let headroom = server.make_room(if chunk.index == 0 { name.bytes } else { 0 }).await;
     let contact = server.lease.contact();
-    let headroom = server.headroom();
     let written = server.with(&hosted, |shard| {
         if hosted.frozen.load(Ordering::Relaxed) {
             return Err(WriteRefused::NotServed);

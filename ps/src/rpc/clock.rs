@@ -19,10 +19,12 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use crate::host::gate::Gate;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
 use crate::host::server_state::ServerState;
 use crate::rpc::service::{check_job, is_addressed_to};
+use crate::shard::state::ShardState;
 use crate::shard::{AdvanceOutcome, ClockReport, ClockStatus, NotServed, Redirect, Ticket};
 use crate::throttle::Throttle;
 
@@ -87,6 +89,14 @@ impl Clock for Service {
         let deciding = self.decided(&request, job, round);
         let stopping = || Status::unavailable("the server is shutting down");
         let decided = self.stop.run_until_cancelled(deciding).await.ok_or_else(stopping)?;
+        let server = self.current.load_full();
+        if let Some(mut gate) = server.as_ref().and_then(Gate::open) {
+            for part in &request.parts {
+                gate.add(ShardKey { job, shard: ShardId(part.shard) }, ShardState::plan_round);
+            }
+            // The contributions were accepted, so the round ends even if its rows find no place.
+            gate.fetch().await;
+        }
         let start = |part: &v1::RoundPart| {
             let key = ShardKey { job, shard: ShardId(part.shard) };
             let (host, hosted) = self.hosted(key, request.incarnation)?;

@@ -2,7 +2,7 @@
 //! the same code as the `Shard` service, or another server's replication stream.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ use crate::rpc::decode_limits::{self, PULL, PUSH, REPLICATE};
 use crate::rpc::service::check_job;
 use crate::rpc::{pull, push, replica};
 
-/// How often a backup tells its primary that a request is still arriving.
+/// How often a backup tells its primary that a request is still arriving, or waits for the disk.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a primary tells a client that its pushes still wait for the backups.
 const WAITING_INTERVAL: Duration = Duration::from_secs(3);
@@ -172,7 +172,16 @@ impl Connection {
     async fn replicate(&mut self, body: Bytes) -> Result<v1::ReplicateResponse, Status> {
         self.caller.check_call(access::REPLICATE)?;
         self.answered_primary = Some(Instant::now());
-        replica::apply_records(&self.current, decode_limits::decode(REPLICATE, body)?).await
+        let request = decode_limits::decode(REPLICATE, body)?;
+        let current = Arc::clone(&self.current);
+        let mut applying = pin!(replica::apply_records(&current, request));
+        loop {
+            if let Ok(response) = tokio::time::timeout(PROGRESS_INTERVAL, &mut applying).await {
+                return response;
+            }
+            self.segments.frame(Kind::Progress, 0, &());
+            self.flush().await?;
+        }
     }
 
     async fn push(&mut self, request: u64, body: Bytes) -> Result<(), Status> {

@@ -182,7 +182,8 @@ proptest! {
                 host.on_deleted(JobId(1));
                 host.on_view(JobView::clone(&backup));
                 if let Some(records) = mutated(&some_records(), &changes) {
-                    let ack = replica::replicate(&host, server(2), Contact::Leased, records);
+                    let (key, batch) = replica::parse(server(2), records);
+                    let ack = replica::replicate(&host, Contact::Leased, key, batch);
                     assert!(ack.not_ready || ack.last_lsn >> 40 <= ack.epoch, "{ack:?}");
                 }
                 host.end();

@@ -16,6 +16,7 @@ use prost::Message as _;
 use prost::encoding::message;
 use tonic::Status;
 
+use crate::host::gate::Gate;
 use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
 use crate::rpc::reply::pull_not_served;
@@ -88,6 +89,16 @@ async fn respond(
         });
         return Ok(v1::PullResponse { parts: parts.collect(), crowded: false });
     };
+    if let Some(mut gate) = Gate::open(host) {
+        for part in &request.parts {
+            let key = ShardKey { job: JobId(request.job), shard: ShardId(part.shard) };
+            let lists = part.rows.iter().flat_map(|rows| rows.pack().lists());
+            gate.add(key, |state| state.plan_rows(lists));
+        }
+        gate.send_hints();
+        // A pull can also read the rows that find no place in memory.
+        gate.fetch().await;
+    }
     out.clear();
     out.reserve(TYPICAL_BYTES);
     let value_capacity = value_capacity(&request.parts);
@@ -157,7 +168,7 @@ async fn pull_part(
     let hosted = host.hosted(key).ok_or_else(|| host.not_hosted(key))?;
     let read = |read: &mut dyn FnMut(&ShardState) -> Result<bool, PartError>| {
         let shard = hosted.shard.lock();
-        read(shard.read(PrimaryEpoch(part.epoch), host.lease.contact())?)
+        shard.read_rows(PrimaryEpoch(part.epoch), host.lease.contact(), read)?
     };
     let mut pulled = v1::PulledPart::default();
     let version = if part.latest { Version::Latest } else { Version::Stored };

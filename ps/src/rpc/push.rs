@@ -7,13 +7,14 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId};
+use downpour_core::id::{JobId, PrimaryEpoch, SessionId, ShardId, VariableId};
 use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_core::protocol::progress::StepProgress;
 use downpour_node::trace::Span;
 use downpour_proto::access::Caller;
 use downpour_proto::convert::validate;
+use downpour_proto::tensor::Keys;
 use downpour_proto::v1::RetryReason;
 use downpour_proto::v1::push_part_response::Result as PushResult;
 use downpour_proto::{Invalid, v1};
@@ -23,6 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use crate::host::eviction;
+use crate::host::gate::Gate;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
 use crate::host::round_budget::RoundCapacity;
@@ -116,6 +118,14 @@ pub(crate) async fn apply(
     server.as_ref().inspect(|server| server.name_job(&span, JobId(request.job)));
     span.int("downpour.bytes", bytes).shards(request.parts.iter().map(|part| part.shard));
     let mut pending = PendingPush { request: request.request, arrived, parts, span };
+    let mut out_of_space = Vec::new();
+    if let Some(mut gate) = server.as_ref().and_then(Gate::open) {
+        for part in &request.parts {
+            let key = ShardKey { job: JobId(request.job), shard: ShardId(part.shard) };
+            gate.add(key, |state| state.plan_rows(row_lists(part).into_iter()));
+        }
+        out_of_space = gate.fetch().await;
+    }
     let header = Header {
         job: JobId(request.job),
         session: SessionId(request.session),
@@ -125,17 +135,53 @@ pub(crate) async fn apply(
         view_version: request.view_version,
         for_this_incarnation: is_addressed_to(server.as_ref(), request.incarnation),
         traceparent: pending.span.traceparent(),
+        out_of_space,
     };
     let mut throttle = Throttle::start();
     for part in request.parts {
         let shard = part.shard;
         let sequence = part.sequence;
-        let state = pending.span.check(header.apply_part(server.as_ref(), part))?;
+        let applied = header.apply_part(server.as_ref(), part).await;
+        let state = pending.span.check(applied)?;
         pending.parts.push(PendingPart { shard, sequence, state });
         throttle.maybe_yield().await;
     }
     process.metrics.apply_seconds.observe(arrived.elapsed().as_secs_f64());
     Ok(pending)
+}
+
+/// Returns the keys of each table that a validated part writes to.
+fn row_lists(part: &v1::PushPart) -> Vec<(VariableId, Keys<'_>)> {
+    let mut lists = Vec::new();
+    for update in &part.updates {
+        match &update.body {
+            Some(v1::update::Body::Assignment(assignment)) => {
+                lists.push((VariableId(update.variable), Keys::trusted(&assignment.keys)));
+            }
+            _ => lists.extend(update.pack().lists()),
+        }
+    }
+    lists
+}
+
+/// Finds memory for the new rows of a push: on a disk, or else in other tables. Returns the bytes
+/// that they may use on this server.
+async fn make_room(server: &Arc<ServerState>, hosted: &Hosted, push: &Push) -> u64 {
+    if server.process.disk.is_none() {
+        if server.process.memory.is_limited() {
+            eviction::borrow_memory(server, hosted, push);
+        }
+        return server.headroom();
+    }
+    let (bytes, peer_headroom) = {
+        let shard = hosted.shard.lock();
+        (shard.state().max_growth(push), server.peers.headroom(&shard))
+    };
+    let headroom = server.make_room(bytes).await;
+    if bytes > headroom.min(peer_headroom) {
+        eviction::borrow_memory(server, hosted, push);
+    }
+    headroom
 }
 
 /// The fields shared by all parts of a request.
@@ -149,10 +195,12 @@ struct Header {
     for_this_incarnation: bool,
     /// The parent of the backups' spans.
     traceparent: Bytes,
+    /// The shards whose cold rows have no place in memory.
+    out_of_space: Vec<ShardKey>,
 }
 
 impl Header {
-    fn apply_part(
+    async fn apply_part(
         &self,
         server: Option<&Arc<ServerState>>,
         part: v1::PushPart,
@@ -166,7 +214,7 @@ impl Header {
             return not_served(NotServed::Redirect(server.redirect_for_other_incarnation(key)));
         }
         let Some(hosted) = server.hosted(key) else { return not_served(server.not_hosted(key)) };
-        if server.log_is_full() {
+        if server.log_is_full() || self.out_of_space.contains(&key) {
             return not_served(NotServed::Retry(RetryReason::Overloaded));
         }
         // Avoid `collect`: an iterator of results has no size hint, so the vector would reallocate.
@@ -200,11 +248,8 @@ impl Header {
             view_version: self.view_version,
             read: part.read.map(Into::into),
         };
-        if server.process.memory.is_limited() {
-            eviction::borrow_memory(server, &hosted, &push);
-        }
+        let headroom = make_room(server, &hosted, &push).await;
         let contact = server.lease.contact();
-        let headroom = server.headroom();
         let pushed = server.with(&hosted, |shard| {
             if hosted.frozen.load(Ordering::Relaxed) {
                 return PushOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));

@@ -17,6 +17,7 @@ use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
+use crate::host::gate::{self, Gate};
 use crate::host::hosted::ShardKey;
 use crate::host::membership::Current;
 use crate::host::replication::install_snapshot;
@@ -172,10 +173,25 @@ pub(crate) async fn apply_records(
     let source = convert::server("source", request.source)?;
     let started = Instant::now();
     let spans = replication_spans(&server, &request.shards);
-    let mut shards = Vec::with_capacity(request.shards.len());
+    gate::follow_hints(&server, request.cold_rows);
+    let batches = Vec::from_iter(request.shards.into_iter().map(|shard| parse(source, shard)));
+    let mut out_of_space = Vec::new();
+    if let Some(mut gate) = Gate::open(&server) {
+        for (key, batch) in &batches {
+            if let Some(batch) = batch {
+                gate.add(*key, |state| state.plan_records(&batch.records));
+            }
+        }
+        out_of_space = gate.fetch().await;
+    }
+    let mut shards = Vec::with_capacity(batches.len());
     let mut throttle = Throttle::start();
-    for shard in request.shards {
-        shards.push(replicate(&server, source, server.lease.contact(), shard));
+    for (key, batch) in batches {
+        let batch = batch.filter(|_| !out_of_space.contains(&key));
+        if let Some(batch) = &batch {
+            gate::make_room_for(&server, key, &batch.records).await;
+        }
+        shards.push(replicate(&server, server.lease.contact(), key, batch));
         throttle.maybe_yield().await;
     }
     for (span, indices) in spans {
@@ -211,13 +227,30 @@ fn replication_spans(server: &ServerState, shards: &[v1::ShardRecords]) -> Vec<(
     spans.collect()
 }
 
+/// Returns the shard that the records are for, and their batch if they are valid.
+pub(crate) fn parse(source: ServerRef, shard: v1::ShardRecords) -> (ShardKey, Option<IncomingBatch>) {
+    let key = ShardKey { job: JobId(shard.job), shard: ShardId(shard.shard) };
+    let records = shard.records.into_iter().map(Record::try_from).collect::<Result<Vec<_>, _>>();
+    let incoming = records.and_then(|records| {
+        let check =
+            shard.check.map(|check| DigestCheck { lsn: Lsn(check.lsn), digest: check.digest });
+        let epoch = epoch(shard.epoch)?;
+        let commit = Lsn(shard.commit_lsn);
+        Ok(IncomingBatch { epoch, source, commit, records, check })
+    });
+    if let Err(invalid) = &incoming {
+        warn!(job = %key.job, shard = %key.shard, %source, %invalid, "received invalid records");
+    }
+    (key, incoming.ok())
+}
+
+/// Applies a batch to a shard. Without a batch, the response acknowledges nothing.
 pub(crate) fn replicate(
     server: &Arc<ServerState>,
-    source: ServerRef,
     contact: Contact,
-    shard: v1::ShardRecords,
+    key: ShardKey,
+    incoming: Option<IncomingBatch>,
 ) -> v1::ShardAck {
-    let key = ShardKey { job: JobId(shard.job), shard: ShardId(shard.shard) };
     let ack = |ack: Ack| v1::ShardAck {
         job: key.job.0,
         shard: key.shard.0,
@@ -227,22 +260,8 @@ pub(crate) fn replicate(
         diverged: ack.diverged,
     };
     let unknown = Ack { epoch: PrimaryEpoch(0), last: Lsn::ZERO, not_ready: true, diverged: false };
-    let Some(hosted) = server.hosted(key) else { return ack(unknown) };
-    let records = shard.records.into_iter().map(Record::try_from).collect::<Result<Vec<_>, _>>();
-    let incoming = records.and_then(|records| {
-        let check =
-            shard.check.map(|check| DigestCheck { lsn: Lsn(check.lsn), digest: check.digest });
-        let epoch = epoch(shard.epoch)?;
-        let commit = Lsn(shard.commit_lsn);
-        Ok(IncomingBatch { epoch, source, commit, records, check })
-    });
-    let incoming = match incoming {
-        Ok(incoming) => incoming,
-        Err(invalid) => {
-            warn!(job = %key.job, shard = %key.shard, %source, %invalid, "received invalid records");
-            return ack(unknown);
-        }
-    };
+    let Some((hosted, incoming)) = server.hosted(key).zip(incoming) else { return ack(unknown) };
+    let source = incoming.source;
     let (answer, followed) = server.with(&hosted, |shard| shard.replicate(incoming, contact));
     if let Err(problem) = followed {
         warn!(job = %key.job, shard = %key.shard, %source, %problem, "failed to apply records");

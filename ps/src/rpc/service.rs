@@ -13,10 +13,13 @@ use downpour_proto::v1::shard_server::Shard;
 use futures::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::host::gate;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
 use crate::host::server_state::{Process, ServerState};
 use crate::rpc::{attachments, pull, push};
+use crate::shard::state::ShardState;
+use crate::storage::disk::Fetch;
 
 /// Approximate size of a scan's page, in bytes. Pushes to the shard wait while a page is read.
 const SCAN_PAGE_BYTES: usize = 512 << 10;
@@ -100,18 +103,22 @@ impl Shard for Service {
         let keys = Keys::new("keys", &keys)?;
         let count = count.map(Storage::try_from).transpose()?;
         let (host, hosted) = find(&self.current, job, incarnation, ShardId(shard))?;
-        let page = || {
-            let shard = hosted.shard.lock();
-            let state = shard.read(PrimaryEpoch(epoch), host.lease.contact()).ok()?;
+        let id = VariableId(variable);
+        let mut fetch = Fetch::default();
+        if count.is_none() && host.cache.has_spilled() {
+            let planned = hosted.shard.lock().state().plan_scan(id, cursor, SCAN_PAGE_BYTES);
+            fetch = gate::read(&host, planned).await;
+        }
+        let page = |state: &ShardState| {
             let Some(storage) = count else {
-                return state.scan(VariableId(variable), cursor, SCAN_PAGE_BYTES);
+                return state.scan_with(id, cursor, SCAN_PAGE_BYTES, &fetch);
             };
-            let mut response =
-                state.count(VariableId(variable), cursor, storage.expire_after, keys)?;
-            response.count.as_mut()?.free_bytes = self.process.memory.free();
+            let mut response = state.count(id, cursor, storage.expire_after, keys)?;
+            response.count.as_mut()?.free_bytes = host.free_bytes();
             Some(response)
         };
-        page().map(Response::new).ok_or_else(|| {
+        let page = hosted.shard.lock().read_rows(PrimaryEpoch(epoch), host.lease.contact(), page);
+        page.ok().flatten().map(Response::new).ok_or_else(|| {
             Status::unavailable(format!("variable {variable} is not served here in epoch {epoch}"))
         })
     }

@@ -202,6 +202,11 @@ impl Assembler {
         Ok(())
     }
 
+    /// Returns the state built so far, so that its rows can move to disk.
+    pub(crate) fn state_mut(&mut self) -> &mut ShardState {
+        self.loader.state_mut()
+    }
+
     /// Returns the new shard, once all files of its sources have been added.
     pub(crate) fn finish(self) -> Result<ShardState, Invalid> {
         let Self { timeline, mut metadata, variables, mut loader, loaded, .. } = self;

@@ -190,7 +190,8 @@ impl Shard {
                 self.log.trim(self.commit);
             }
         }
-        let diverged = self.diverged;
+        // A damaged replica may have applied the records to garbage.
+        let diverged = self.diverged || self.is_damaged();
         let not_ready = !backup || diverged || followed.is_err();
         (Ack { epoch: self.epoch, last: self.last(), not_ready, diverged }, followed)
     }

@@ -94,6 +94,11 @@ impl Loader {
         &self.state
     }
 
+    /// Returns the state loaded so far, so that its rows can move to disk.
+    pub(crate) fn state_mut(&mut self) -> &mut ShardState {
+        &mut self.state
+    }
+
     /// Returns the LSN of the snapshot being loaded.
     #[must_use]
     pub fn at(&self) -> Lsn {

@@ -6,6 +6,7 @@
 mod assignment;
 mod averaging;
 mod check;
+mod demand;
 mod digest;
 mod eviction;
 mod optimizer_state;

@@ -11,6 +11,8 @@
 //! Contributions to rounds have their own limit and are exempt here, because a round cannot end
 //! without them. The rows that a contribution may create count from the time it arrives, once per
 //! session that names a new key.
+//!
+//! A server with a disk spills rows before it reaches the limit (`host::cache`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -90,12 +92,6 @@ impl Memory {
         self.limit.is_some()
     }
 
-    /// Returns the bytes that the new rows of one push may use, after subtracting the bytes
-    /// `reserved` for the ends of open rounds.
-    pub(crate) fn headroom(&self, reserved: u64) -> u64 {
-        self.free().map_or(u64::MAX, |free| free.saturating_sub(reserved) / HEADROOM_DIVISOR)
-    }
-
     /// Returns the bytes that are left for new rows, or `None` without a limit.
     pub(crate) fn free(&self) -> Option<u64> {
         self.limit.map(|limit| limit.saturating_sub(self.used() + self.margin))
@@ -158,7 +154,8 @@ impl Memory {
                     keys,
                     examples = examples.join(", "),
                     limit = self.limit,
-                    "rejected new keys: this server or a backup has reached its memory limit"
+                    "rejected new keys: this server or a backup has reached its memory limit, and \
+                     has no room on a disk"
                 );
             }
         }
@@ -212,27 +209,28 @@ mod tests {
         let memory = limited();
         let peak = 1 << 38;
         memory.sample(peak + pool::total_bytes());
-        let after_peak = memory.headroom(0);
+        let free = || memory.free().unwrap();
+        let after_peak = free();
         memory.sample(pool::total_bytes());
         assert!(
-            memory.headroom(0) - after_peak < peak / HEADROOM_DIVISOR / 100,
+            free() - after_peak < peak / 100,
             "one sample does not erase the peak"
         );
         (0..2000).for_each(|_| memory.sample(pool::total_bytes()));
-        assert!(memory.headroom(0) > (1 << 40) / HEADROOM_DIVISOR - 1024 * MIB);
+        assert!(free() > (1 << 40) - 8 * 1024 * MIB);
     }
 
     #[test]
     fn headroom_is_zero_at_the_limit_and_unbounded_without_one() {
         let memory = limited();
-        assert!(memory.headroom(0) > 0 && !memory.is_full());
+        assert!(memory.free() > Some(0) && !memory.is_full());
         assert_eq!(memory.records_max(), usize::MAX);
         memory.sample((1 << 40) + pool::total_bytes() + 1024 * MIB);
-        assert_eq!(memory.headroom(0), 0);
+        assert_eq!(memory.free(), Some(0));
         assert!(memory.is_full());
         // With backups, some records are always waiting for acknowledgment.
         assert_eq!(memory.records_max() as u64, memory.limit.unwrap() / RECORDS_DIVISOR);
-        assert_eq!(Memory::unlimited().headroom(0), u64::MAX);
+        assert_eq!(Memory::unlimited().free(), None);
     }
 
     #[test]

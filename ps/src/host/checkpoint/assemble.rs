@@ -16,13 +16,26 @@ use downpour_core::id::ShardId;
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::transport::threads;
 
+use crate::host::server_state::ServerState;
 use crate::shard::assembler::Assembler;
 use crate::shard::state::{ShardIdentity, ShardState};
 
 /// The error for an intact shard that does not fit in memory.
 #[derive(Debug, thiserror::Error)]
-#[error("the memory limit is reached; add servers or raise --memory-limit")]
+#[error("the memory limit is reached; add servers, or raise --memory-limit or --disk-limit")]
 pub(super) struct OutOfMemory;
+
+/// Makes room for the next rows of a shard that is being loaded. Must run on a blocking thread.
+///
+/// # Errors
+/// Fails if the server has no room, or its disk is faulty.
+pub(super) fn make_room(server: &ServerState, state: &mut ShardState) -> anyhow::Result<()> {
+    server.spill_loading(state)?;
+    if server.process.memory.is_persistently_full() {
+        return Err(OutOfMemory.into());
+    }
+    Ok(())
+}
 
 /// The shards to build from a checkpoint.
 pub(crate) struct Wanted<'a> {
@@ -34,12 +47,12 @@ pub(crate) struct Wanted<'a> {
 }
 
 /// Builds shards, without attachments, from the last checkpoint of `chain`. Each file is read once.
-/// Fails as soon as the memory `is_full`.
+/// Calls `make_room` with each shard after it has got some rows.
 pub(crate) async fn assemble(
     repository: &Repository,
     chain: &Arc<[Manifest]>,
     Wanted { shards, count, may_repeat }: Wanted<'_>,
-    is_full: impl Fn() -> bool + Clone + Send + 'static,
+    make_room: impl Fn(&mut ShardState) -> anyhow::Result<()> + Clone + Send + 'static,
 ) -> anyhow::Result<Vec<ShardState>> {
     let manifest = chain.last().context("the checkpoint chain is empty")?;
     let sources = Vec::from_iter(shards.iter().map(|&shard| manifest.sources(shard, count)));
@@ -64,9 +77,9 @@ pub(crate) async fn assemble(
         let scope = if has_rows { Scope::All } else { Scope::Dense };
         let mut reader = ChainReader::new(repository, chain, source, scope)?;
         while reader.open_next().await? {
-            let is_full = is_full.clone();
+            let make_room = make_room.clone();
             let filling = move || {
-                let filled = fill(&mut assemblers, source, &mut reader, is_full);
+                let filled = fill(&mut assemblers, source, &mut reader, make_room);
                 filled.map(|()| (assemblers, reader))
             };
             let filled =
@@ -87,13 +100,11 @@ fn fill(
     assemblers: &mut [Assembler],
     source: ShardId,
     reader: &mut ChainReader,
-    is_full: impl Fn() -> bool,
+    make_room: impl Fn(&mut ShardState) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     while let Some(rows) = reader.next_rows()? {
         assemblers.iter_mut().try_for_each(|assembler| assembler.add_rows(source, &rows))?;
-        if is_full() {
-            return Err(OutOfMemory.into());
-        }
+        assemblers.iter_mut().try_for_each(|assembler| make_room(assembler.state_mut()))?;
     }
     for (variable, counts) in reader.take_counts() {
         let header = reader.file().context("the file is not open")?.header();

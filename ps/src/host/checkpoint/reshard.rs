@@ -21,9 +21,10 @@ use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
-use crate::host::checkpoint::assemble::{Wanted, assemble};
+use crate::host::checkpoint::assemble::{Wanted, assemble, make_room};
 use crate::host::checkpoint::loads::LOADS_MAX;
 use crate::host::checkpoint::restore::load_attachments;
+use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
 use crate::shard::state::ShardState;
 
@@ -50,6 +51,20 @@ impl NewShards {
             problem: loading.problem.clone(),
         };
         self.0.lock().iter().map(report).collect()
+    }
+
+    /// Returns the shards that are loaded, in order.
+    pub(crate) fn keys(&self) -> Vec<ShardKey> {
+        let mut keys = Vec::new();
+        for (&job, loading) in self.0.lock().iter() {
+            keys.extend(loading.loaded.keys().map(|&shard| ShardKey { job, shard }));
+        }
+        keys
+    }
+
+    /// Calls `call` with a loaded shard, so that its rows can move to disk.
+    pub(crate) fn with<T>(&self, key: ShardKey, call: impl FnOnce(&mut ShardState) -> T) -> Option<T> {
+        self.0.lock().get_mut(&key.job)?.loaded.get_mut(&key.shard).map(call)
     }
 
     /// Stops loading the shards of a job, and frees them.
@@ -146,9 +161,9 @@ async fn load_group(
     wanted: Wanted<'_>,
 ) -> anyhow::Result<Vec<ShardState>> {
     let manifest = chain.last().context("the checkpoint chain is empty")?;
-    let process = Arc::clone(&server.process);
-    let is_full = move || process.memory.is_persistently_full();
-    let mut states = assemble(repository, chain, wanted, is_full).await?;
+    let server = Arc::clone(server);
+    let make_room = move |state: &mut ShardState| make_room(&server, state);
+    let mut states = assemble(repository, chain, wanted, make_room).await?;
     if let Some(state) = states.iter_mut().find(|one| one.identity().shard == ATTACHMENT_SHARD) {
         load_attachments(repository, &manifest.job.name, manifest.attachments(), state).await?;
     }

@@ -23,13 +23,13 @@ use downpour_proto::v1::WorkKind;
 use tokio::sync::SemaphorePermit;
 use tracing::{info, warn};
 
-use crate::host::checkpoint::assemble::{OutOfMemory, Wanted, assemble};
+use crate::host::cache::DiskDamaged;
+use crate::host::checkpoint::assemble::{OutOfMemory, Wanted, assemble, make_room};
 use crate::host::checkpoint::failures::Severity;
 use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
 use crate::shard::snapshot_loader::Loader;
 use crate::shard::state::{ShardIdentity, ShardState};
-use crate::storage::memory::Memory;
 
 /// Delay before retrying a failed load.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -114,6 +114,7 @@ fn is_damaged(error: &anyhow::Error) -> bool {
         cause.downcast_ref().is_some_and(is_access_error)
             || cause.is::<tokio::task::JoinError>()
             || cause.is::<OutOfMemory>()
+            || cause.is::<DiskDamaged>()
     };
     !error.chain().any(is_transient)
 }
@@ -141,9 +142,9 @@ async fn load(
         load_files(server, &repository, &chain, identity, permit).await?
     } else {
         let wanted = Wanted { shards: &[shard], count: view.spec.shards, may_repeat: true };
-        let process = Arc::clone(&server.process);
-        let is_full = move || process.memory.is_persistently_full();
-        let assembling = Box::pin(assemble(&repository, &chain, wanted, is_full));
+        let server = Arc::clone(server);
+        let make_room = move |state: &mut ShardState| make_room(&server, state);
+        let assembling = Box::pin(assemble(&repository, &chain, wanted, make_room));
         let mut states = release_if_stalled(permit, STALL_TIMEOUT, assembling).await?;
         states.pop().context("no shard was built")?
     };
@@ -171,7 +172,7 @@ async fn load_files(
         let loading = async {
             let reader = repository.open_file(manifest, shard).await?;
             let server = Arc::clone(server);
-            let filling = move || fill(loader, reader, &server.process.memory);
+            let filling = move || fill(loader, reader, &server);
             let loaded = threads::blocking(filling).await;
             loaded
                 .context("cannot load a checkpoint file")?
@@ -213,13 +214,12 @@ async fn release_if_stalled<T>(
     work.await
 }
 
-/// Feeds a file's chunks to the loader. Fails if the file is corrupt or the memory limit is
-/// reached.
-fn fill(mut loader: Loader, mut reader: ShardReader, memory: &Memory) -> anyhow::Result<Loader> {
+/// Feeds a file's chunks to the loader. Fails if the file is corrupt or the server has no room.
+fn fill(mut loader: Loader, mut reader: ShardReader, server: &ServerState) -> anyhow::Result<Loader> {
     while let Some(chunk) = reader.next_piece()? {
         match loader.load(chunk) {
-            Ok(false) if memory.is_persistently_full() => return Err(OutOfMemory.into()),
-            Ok(_) => {}
+            Ok(false) => make_room(server, loader.state_mut())?,
+            Ok(true) => {}
             Err(invalid) => {
                 reader.verify_checksum()?;
                 return Err(invalid.into());

@@ -41,6 +41,7 @@ use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::pacing::Work;
 use crate::shard::Role;
+use crate::storage::disk::Fetch;
 use crate::storage::snapshot::SnapshotId;
 
 /// Interval between checks for new checkpoint requests.
@@ -462,8 +463,13 @@ fn read(
         if stopped() {
             bail!("the server is stopping or the checkpoint has ended");
         }
+        let mut fetch = hosted.shard.lock().state().plan_snapshot(snapshot, CHUNK_BYTES);
+        Fetch::read_all(std::slice::from_mut(&mut fetch));
         let started = Instant::now();
-        let chunk = hosted.shard.lock().read_snapshot(snapshot, CHUNK_BYTES)?;
+        let mut shard = hosted.shard.lock();
+        shard.state_mut().install(fetch);
+        let chunk = shard.read_snapshot(snapshot, CHUNK_BYTES)?;
+        drop(shard);
         let bytes = chunk.encoded_len();
         if writer.write_piece(chunk, &mut extents)? {
             return Ok(Batch { writer, extents, is_last: true });

@@ -10,6 +10,7 @@ use futures::{Stream, StreamExt};
 use tonic::Status;
 use tracing::info;
 
+use crate::host::cache::on_disk_thread;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::replication::urgency;
 use crate::host::server_state::ServerState;
@@ -21,7 +22,7 @@ use crate::shard::state::ShardIdentity;
 /// Receives a snapshot chunk by chunk and hosts the resulting replica.
 ///
 /// # Errors
-/// Fails if the snapshot is unexpected, invalid or incomplete, or does not fit in memory.
+/// Fails if the snapshot is unexpected, invalid or incomplete, or does not fit on this server.
 pub(crate) async fn install_snapshot(
     server: &Arc<ServerState>,
     header: v1::InstallSnapshotHeader,
@@ -59,6 +60,10 @@ pub(crate) async fn install_snapshot(
         if loader.load(chunk)? {
             break;
         }
+        let took = started.elapsed();
+        if server.must_spill_loading(loader.state()) {
+            loader = spill(server, loader).await?;
+        }
         if server.process.memory.is_full() {
             return Err(Status::resource_exhausted(format!(
                 "cannot install snapshot of {key}: the server reached its --memory-limit"
@@ -66,7 +71,7 @@ pub(crate) async fn install_snapshot(
         }
         // While this server waits, flow control holds back the primary.
         let priority = urgency::priority(server, key);
-        let work = Work { priority, took: started.elapsed(), sent_bytes: 0, behind: false };
+        let work = Work { priority, took, sent_bytes: 0, behind: false };
         server.process.pacer.pace(work, || urgent).await;
     }
     let state = loader.finish()?;
@@ -82,4 +87,14 @@ pub(crate) async fn install_snapshot(
     info!(job = %key.job, shard = %key.shard, %epoch, %last, "snapshot installed; catching up as learner");
     failpoint::pass("after-snapshot").await;
     Ok(last)
+}
+
+async fn spill(server: &Arc<ServerState>, mut loader: Loader) -> Result<Loader, Status> {
+    let spilling = move |server: &ServerState| {
+        let spilled = server.spill_loading(loader.state_mut());
+        Some(spilled.map(|()| loader))
+    };
+    let spilled = on_disk_thread(server, spilling).await;
+    let spilled = spilled.ok_or_else(|| Status::unavailable("the server is shutting down"))?;
+    spilled.map_err(|damaged| Status::data_loss(damaged.to_string()))
 }

@@ -38,6 +38,9 @@ pub(crate) async fn run(host: Arc<ServerState>) {
         // Spread the checks over ticks, because sampling all shards at once takes 100 ms.
         let check_due = |shard: ShardId| (tick + shard.0).checked_rem(check_ticks) == Some(0);
         check_replicas(&host, &mut stalls, check_due);
+        if let Some(disk) = &host.process.disk {
+            host.process.metrics.disk.update(disk);
+        }
         if tick.is_multiple_of(GAUGE_TICKS) {
             Gauges::of(&host).set(&host.process.metrics);
         }
@@ -55,6 +58,10 @@ fn check_replicas(
     let log_is_large = host.log_exceeds_fraction(DROP_LEARNER_LOG_FRACTION);
     for hosted in host.all() {
         host.expire_removal_grace(&hosted);
+        // Pulls, snapshots and compaction find damage too, but only `with` acts on it.
+        if host.cache.has_spilled() {
+            host.with(&hosted, |_| ());
+        }
         let (lagging, behind, retiring) = {
             let mut shard = hosted.shard.lock();
             if check_due(hosted.key.shard) {
@@ -129,6 +136,7 @@ struct Gauges {
     records: i64,
     bytes: i64,
     rows: i64,
+    cold_rows: i64,
     parameter_bytes: i64,
     contributed_bytes: i64,
 }
@@ -153,6 +161,7 @@ impl Gauges {
                 Role::Promoting(_) | Role::Removed => {}
             }
             gauges.rows += shard.state().rows() as i64;
+            gauges.cold_rows += shard.state().cold_rows() as i64;
             gauges.parameter_bytes += shard.state().bytes() as i64;
         }
         gauges.contributed_bytes = host.usage.rounds.open() as i64;
@@ -167,6 +176,7 @@ impl Gauges {
         metrics.unacknowledged_records.set(self.records);
         metrics.unacknowledged_bytes.set(self.bytes);
         metrics.rows.set(self.rows);
+        metrics.disk.cold_rows.set(self.cold_rows);
         metrics.parameter_bytes.set(self.parameter_bytes);
         metrics.contributed_bytes.set(self.contributed_bytes);
     }

@@ -14,6 +14,7 @@ use futures::future::join_all;
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
+use crate::host::gate::{self, Gate};
 use crate::host::hosted::Hosted;
 use crate::host::replication::stream::connection_refused;
 use crate::host::server_state::ServerState;
@@ -251,6 +252,12 @@ impl Driver<'_> {
             let records = reply.records.into_iter().map(Record::try_from);
             let records = records.collect::<Result<Vec<_>, _>>()?;
             count += records.len();
+            if let Some(mut gate) = Gate::open(self.server) {
+                gate.add(self.hosted.key, |state| state.plan_records(&records));
+                // A log's tail is short, so it is applied even if its rows find no place.
+                gate.fetch().await;
+            }
+            gate::make_room_for(self.server, self.hosted.key, &records).await;
             let fetched = self.server.with(self.hosted, |shard| shard.fetched(epoch, records));
             fetched.map_err(|error| Status::data_loss(error.to_string()))?;
         }

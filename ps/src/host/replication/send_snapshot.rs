@@ -20,6 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
+use crate::host::gate;
 use crate::host::hosted::Hosted;
 use crate::host::replication::urgency::{self, Schedule};
 use crate::host::server_state::ServerState;
@@ -151,8 +152,14 @@ async fn send(
         let mut schedule = Schedule::default();
         loop {
             hosted.sent_bytes.store(total_bytes as u64, Ordering::Relaxed);
+            let fetch = hosted.shard.lock().state().plan_snapshot(transfer.snapshot, CHUNK_BYTES);
+            let fetch = gate::read(host, fetch).await;
             let started = Instant::now();
-            let chunk = hosted.shard.lock().read_snapshot(transfer.snapshot, CHUNK_BYTES);
+            let chunk = {
+                let mut shard = hosted.shard.lock();
+                shard.state_mut().install(fetch);
+                shard.read_snapshot(transfer.snapshot, CHUNK_BYTES)
+            };
             let took = started.elapsed() * SEND_COST_FACTOR;
             let chunk = chunk.map_err(|gone| Status::aborted(gone.to_string()))?;
             let end = matches!(chunk, Chunk::End(_));

@@ -35,6 +35,8 @@ const PEER_GONE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Maximum message overhead per shard, in bytes.
 const SHARD_BYTES: usize = 64;
+/// Amount of unsent hints, in bytes, above which further ones are dropped.
+const HINT_BYTES_MAX: usize = 256 << 10;
 
 /// The replication stream to one peer.
 ///
@@ -44,11 +46,19 @@ const SHARD_BYTES: usize = 64;
 pub(crate) struct ReplicationStream {
     peer: ServerRef,
     dirty: Mutex<DirtyShards>,
+    hints: Mutex<Hints>,
     wake: Notify,
     gone: AtomicBool,
     progress: Mutex<Progress>,
     /// Bytes available on the peer for the new rows of one push, as last reported.
     pub(crate) headroom: AtomicU64,
+}
+
+/// The hints that wait for the connection.
+#[derive(Debug, Default)]
+struct Hints {
+    rows: Vec<v1::ColdRows>,
+    bytes: usize,
 }
 
 /// What the peer's frames show about it.
@@ -109,6 +119,7 @@ impl ReplicationStream {
         ReplicationStream {
             peer,
             dirty: Mutex::default(),
+            hints: Mutex::default(),
             wake: Notify::new(),
             gone,
             progress: Mutex::default(),
@@ -121,6 +132,19 @@ impl ReplicationStream {
         if self.dirty.lock().keys.insert(key) {
             self.wake.notify_one();
         }
+    }
+
+    /// Queues as many hints for the peer as fit.
+    pub(crate) fn hint(&self, cold_rows: &[v1::ColdRows]) {
+        let mut hints = self.hints.lock();
+        for rows in cold_rows {
+            let bytes = hints.bytes + rows.keys.len() + SHARD_BYTES;
+            if bytes <= HINT_BYTES_MAX {
+                hints.bytes = bytes;
+                hints.rows.push(rows.clone());
+            }
+        }
+        self.wake.notify_one();
     }
 
     /// Returns true if the peer's process is known to have exited.
@@ -211,6 +235,9 @@ impl ReplicationStream {
                 connection.send(Kind::Replicate, 0, &self.request(host, shards));
                 host.peers.links.count_sent(self.peer, connection.unsent_bytes() - queued_bytes);
             }
+            if connection.unsent_bytes() < UNSENT_BYTES_MAX {
+                self.send_hints(host, &mut connection);
+            }
             if is_waiting != connection.is_waiting() {
                 is_waiting = !is_waiting;
                 host.peers.links.set_waiting(self.peer, is_waiting, Instant::now());
@@ -241,6 +268,16 @@ impl ReplicationStream {
                     }
                 }
             }
+        }
+    }
+
+    /// Sends the queued hints in a message of their own, because one record may fill a message.
+    fn send_hints(&self, host: &ServerState, connection: &mut Connection) {
+        let Hints { rows: cold_rows, bytes } = std::mem::take(&mut *self.hints.lock());
+        if !cold_rows.is_empty() {
+            let request = v1::ReplicateRequest { cold_rows, ..self.request(host, Vec::new()) };
+            connection.send(Kind::Replicate, 0, &request);
+            host.peers.links.count_sent(self.peer, bytes);
         }
     }
 

@@ -174,7 +174,7 @@ impl Job {
         let ids = Vec::from_iter((0..count).map(ShardId));
         let load = |shards| {
             let wanted = Wanted { shards, count, may_repeat: false };
-            Box::pin(assemble(&self.repository, &chain, wanted, || false))
+            Box::pin(assemble(&self.repository, &chain, wanted, |_| Ok(())))
         };
         let states = load(&ids[..]).await.expect("the shards are loaded");
         // Another replica of a shard may load it with other neighbors.
