@@ -643,8 +643,7 @@ impl Shard {
         id: SnapshotId,
         bytes_max: usize,
     ) -> Result<Chunk, SnapshotClosed> {
-        let chunk = self.state.read_snapshot(id, bytes_max)?;
-        if self.is_damaged() { Err(SnapshotClosed) } else { Ok(chunk) }
+        self.state.read_snapshot(id, bytes_max)
     }
 
     /// Returns true if the data saved for snapshots has reached half its limit. Pushes will stall

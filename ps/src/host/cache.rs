@@ -6,7 +6,7 @@
 //! freed slab counts once its whole chunk is free, so fragmentation cannot break the limit.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use downpour_proto::transport::threads;
@@ -19,7 +19,7 @@ use crate::host::checkpoint::reshard::NewShards;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::shard::state::ShardState;
-use crate::storage::disk::{Disk, Fetch};
+use crate::storage::disk::{Disk, Fetch, Write};
 use crate::storage::memory::HEADROOM_DIVISOR;
 
 /// Interval between passes of the background task, unless a request wakes it.
@@ -40,9 +40,6 @@ const ROUNDS_MAX: usize = 64;
 const EMPTY_TURNS_MAX: u32 = 2;
 /// Maximum number of compactions of one shard in a row.
 const COMPACTIONS_MAX: usize = 16;
-/// The share of the disk that rows may fill. Updated rows leave gaps until their segments are
-/// compacted, and must still find a place when no new key is accepted any more.
-const LIVE_PERCENT_MAX: u64 = 60;
 
 /// What an incarnation knows about its rows on disk.
 #[derive(Debug)]
@@ -52,8 +49,6 @@ pub(crate) struct Cache {
     /// True if the last pass ran out of rows to spill, or of disk space, before the reserve was
     /// free.
     is_stuck: AtomicBool,
-    /// The size of the cold rows after the last pass.
-    live_bytes: AtomicU64,
     /// Number of passes, which selects the shard that spills first.
     passes: AtomicUsize,
     wake: Notify,
@@ -67,7 +62,6 @@ impl Default for Cache {
         Cache {
             has_spilled: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),
-            live_bytes: AtomicU64::new(0),
             passes: AtomicUsize::new(0),
             wake: Notify::new(),
             waiting: Semaphore::new(1),
@@ -179,10 +173,9 @@ impl ServerState {
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         let free = self.process.memory.free()?;
         let Some(disk) = &self.process.disk else { return Some(free) };
-        let capacity = disk.limit() / 100 * LIVE_PERCENT_MAX;
         // Spilling frees the reserve again and again, so it must not count as room.
-        let taken = self.cache.live_bytes.load(Ordering::Relaxed) + 2 * self.reserve();
-        let room = free.saturating_add(capacity).saturating_sub(taken);
+        let taken = disk.excess_bytes() + 2 * self.reserve();
+        let room = free.saturating_add(disk.free_bytes()).saturating_sub(taken);
         Some(if self.cache.is_stuck() { room.min(free) } else { room })
     }
 
@@ -213,8 +206,8 @@ impl ServerState {
     /// Returns true if a row that is read from disk has no place in memory, because the disk takes
     /// no other row in exchange.
     pub(crate) fn is_out_of_space(&self) -> bool {
-        let is_full = |disk: &Arc<Disk>| disk.free_bytes() == 0;
-        self.process.memory.is_full() && self.process.disk.as_ref().is_some_and(is_full)
+        let is_full = |disk: &Arc<Disk>| !disk.accepts(Write::Spill);
+        self.cache.is_stuck() && self.process.memory.is_full() && self.process.disk.as_ref().is_some_and(is_full)
     }
 
     /// Returns true if a shard that is being loaded must call [`ServerState::spill_loading`].
@@ -294,8 +287,6 @@ impl ServerState {
         let can_spill = self.spill(&mut sources, free_bytes);
         let is_stuck = !can_spill && self.free_memory() < self.reserve();
         self.cache.is_stuck.store(is_stuck, Ordering::Relaxed);
-        let sizes = sources.iter_mut().map(|source| source.with(|state| state.cold_bytes()));
-        self.cache.live_bytes.store(sizes.sum(), Ordering::Relaxed);
         can_spill
     }
 

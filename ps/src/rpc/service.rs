@@ -111,7 +111,7 @@ impl Shard for Service {
         }
         let page = |state: &ShardState| {
             let Some(storage) = count else {
-                return state.scan_with(id, cursor, SCAN_PAGE_BYTES, &fetch);
+                return state.scan(id, cursor, SCAN_PAGE_BYTES, &fetch);
             };
             let mut response = state.count(id, cursor, storage.expire_after, keys)?;
             response.count.as_mut()?.free_bytes = host.free_bytes();

@@ -55,11 +55,6 @@ impl ShardState {
     pub(crate) fn max_growth_of_records(&self, records: &[Record]) -> u64 {
         pushes(records).map(|push| self.max_growth(push)).sum()
     }
-
-    /// Returns the size of the cold rows, in bytes. It leaves out the gaps in their segments.
-    pub(crate) fn cold_bytes(&self) -> u64 {
-        self.tables().map(|(_, table)| table.cold_rows() * table.row_cost()).sum()
-    }
 }
 
 fn pushes(records: &[Record]) -> impl Iterator<Item = &Push> {
