@@ -98,7 +98,7 @@ pub struct Config {
     /// scratch data, which a restart discards (default: all rows stay in memory)
     #[arg(long, value_name = "DIR")]
     pub disk: Option<PathBuf>,
-    /// Limit on the space used in --disk, in bytes. 0 means 90% of the space that is free at startup
+    /// Limit on the space used in --disk, in bytes. 0 means 90% of the space free at startup
     #[arg(long, value_name = "BYTES")]
     pub disk_limit: u64,
     /// For tests: move rows to --disk as soon as all replicas together use this many bytes of

@@ -17,6 +17,7 @@ use crate::host::threads::DataThreads;
 use crate::metrics::ServerMetrics;
 use crate::pacing::Pacer;
 use crate::shard::tests::fixture::{route, server, view};
+use crate::storage::disk::Disk;
 use crate::storage::memory::Memory;
 
 /// Data threads shared by all test servers.
@@ -30,6 +31,14 @@ pub(crate) fn serving() -> (Arc<ServerState>, Current) {
 
 /// Like `serving`, with a modified configuration.
 pub(crate) fn serving_with(change: impl FnOnce(&mut Config)) -> (Arc<ServerState>, Current) {
+    serving_on(None, change)
+}
+
+/// Like `serving_with`, with a disk.
+pub(crate) fn serving_on(
+    disk: Option<Arc<Disk>>,
+    change: impl FnOnce(&mut Config),
+) -> (Arc<ServerState>, Current) {
     let mut config = Config::default();
     change(&mut config);
     let metrics = ServerMetrics::new(&Registry::new());
@@ -39,7 +48,7 @@ pub(crate) fn serving_with(change: impl FnOnce(&mut Config)) -> (Arc<ServerState
         coordinators: Coordinators::new(vec!["127.0.0.1:1".into()]).expect("an address"),
         metrics,
         memory: Memory::unlimited(),
-        disk: None,
+        disk,
         threads: THREADS.clone(),
         shutdown: Shutdown::new(),
     };

@@ -19,6 +19,7 @@ use crate::host::checkpoint::reshard::NewShards;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::shard::state::ShardState;
+use crate::storage::cold::USES_MAX;
 use crate::storage::disk::{Disk, Fetch, Write};
 use crate::storage::memory::HEADROOM_DIVISOR;
 
@@ -35,9 +36,9 @@ const STEP_BYTES: u64 = 1 << 20;
 const FIRST_SHARE_MAX: f64 = 1.0 / 16.0;
 /// Maximum number of rounds in a pass, because requests may bring rows back as fast as they leave.
 const ROUNDS_MAX: usize = 64;
-/// A row that was used survives one turn of the CLOCK hand, so only two empty turns prove that
-/// nothing is left.
-const EMPTY_TURNS_MAX: u32 = 2;
+/// A row survives one turn of the CLOCK hand for each use, and the hand may be a turn ahead. Only
+/// this many turns without a spill prove that nothing is left.
+const EMPTY_TURNS_MAX: u8 = USES_MAX + 2;
 /// Maximum number of compactions of one shard in a row.
 const COMPACTIONS_MAX: usize = 16;
 
@@ -140,7 +141,10 @@ pub(crate) struct DiskDamaged(String);
 
 /// Spills and compacts in the background until the incarnation ends.
 pub(crate) async fn run(server: Arc<ServerState>) {
-    while server.process.disk.is_some() {
+    if server.process.disk.is_none() {
+        return;
+    }
+    loop {
         _ = timeout(INTERVAL, server.cache.wake.notified()).await;
         if !server.cache.has_spilled() && !server.needs_spill() {
             continue;
@@ -207,7 +211,9 @@ impl ServerState {
     /// no other row in exchange.
     pub(crate) fn is_out_of_space(&self) -> bool {
         let is_full = |disk: &Arc<Disk>| !disk.accepts(Write::Spill);
-        self.cache.is_stuck() && self.process.memory.is_full() && self.process.disk.as_ref().is_some_and(is_full)
+        self.cache.is_stuck()
+            && self.process.memory.is_full()
+            && self.process.disk.as_ref().is_some_and(is_full)
     }
 
     /// Returns true if a shard that is being loaded must call [`ServerState::spill_loading`].
@@ -298,7 +304,7 @@ impl ServerState {
             self.free_memory() < free_bytes
                 || bytes_max.is_some_and(|bytes_max| source.with(|state| state.bytes()) > bytes_max)
         };
-        if !sources.iter_mut().any(&is_due) {
+        if !sources.iter_mut().any(is_due) {
             return self.free_memory() >= free_bytes;
         }
         let sizes = sources.iter_mut().map(|source| source.with(|state| state.bytes()));
@@ -348,5 +354,43 @@ impl ServerState {
             writer.compact(disk, source);
         }
         has_spilled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use downpour_core::id::{Lsn, SessionId};
+
+    use super::*;
+    use crate::shard::Contact;
+    use crate::shard::snapshot_loader::Loader;
+    use crate::shard::tests::fixture::{COUNTS, context, push_of, rows};
+    use crate::storage::disk::{Geometry, MemoryDevice};
+    use crate::test_support::serving_on;
+
+    #[tokio::test]
+    async fn loading_shard_spills_only_its_own_rows() {
+        const ROWS: u64 = 4000;
+        let geometry = Geometry { segment_bytes: 256, block_bytes: 64 };
+        let disk = Disk::new(Arc::new(MemoryDevice::default()), geometry, 1 << 20);
+        let (server, _) = serving_on(Some(disk), |config| config.disk_cache_bytes = 1);
+        let hosted = server.all().pop().expect("one shard");
+        let keys = Vec::from_iter(1..=ROWS);
+        let push = push_of(SessionId(1), 1, vec![rows(COUNTS, 1, &keys, 1.0)]);
+        server.with(&hosted, |shard| shard.push(context(1), push, Contact::Leased, u64::MAX));
+        let snapshot = hosted.shard.lock().open_snapshot(Lsn::ZERO).expect("a primary");
+        let mut loader = Loader::new(hosted.shard.lock().state().identity());
+        loop {
+            let chunk = hosted.shard.lock().read_snapshot(snapshot, 4096).expect("it is open");
+            if loader.load(chunk).expect("a valid chunk") {
+                break;
+            }
+            server.spill_loading(loader.state_mut()).expect("the disk works");
+            assert!(loader.state().rows() - loader.state().cold_rows() < 50);
+        }
+        let loaded = loader.finish().expect("a whole snapshot");
+        let shard = hosted.shard.lock();
+        assert_eq!((loaded.rows(), loaded.digest()), (ROWS, shard.state().digest()));
+        assert_eq!(shard.state().cold_rows(), 0);
     }
 }

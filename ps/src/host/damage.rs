@@ -43,7 +43,8 @@ async fn wait_for_removal(server: &Arc<ServerState>, hosted: &Arc<Hosted>) -> bo
     let mut since = Instant::now();
     loop {
         let is_rebuilt = server.hosted(hosted.key).is_some_and(|now| !Arc::ptr_eq(&now, hosted));
-        let route = server.view(hosted.key.job).and_then(|view| view.route(hosted.key.shard).cloned());
+        let route =
+            server.view(hosted.key.job).and_then(|view| view.route(hosted.key.shard).cloned());
         let Some(route) = route.filter(|_| !is_rebuilt) else { return true };
         let is_in_sync = route.in_sync.contains(&me);
         // A learner's addition may be committed at any moment.

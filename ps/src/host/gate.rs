@@ -155,7 +155,12 @@ fn hints(key: ShardKey, fetch: &Fetch) -> Vec<v1::ColdRows> {
         let mut keys = BytesMut::with_capacity(rows.len() * size_of::<u64>());
         rows.iter().for_each(|&(_, key)| keys.put_u64_le(key));
         let (variable, _) = rows[0];
-        v1::ColdRows { job: key.job.0, shard: key.shard.0, variable: variable.0, keys: keys.freeze() }
+        v1::ColdRows {
+            job: key.job.0,
+            shard: key.shard.0,
+            variable: variable.0,
+            keys: keys.freeze(),
+        }
     };
     rows.chunk_by(|(table, _), (next, _)| table == next).map(of_table).collect()
 }

@@ -52,7 +52,8 @@ impl DiskMetrics {
                 "downpour_ps_disk_errors_total",
                 "Failed reads and writes, and wrong checksums",
             ),
-            read_bytes: metrics.counter("downpour_ps_disk_read_bytes_total", "Bytes read from disk"),
+            read_bytes: metrics
+                .counter("downpour_ps_disk_read_bytes_total", "Bytes read from disk"),
             written_bytes: metrics.counter(
                 "downpour_ps_disk_written_bytes_total",
                 "Bytes written to disk, including compaction",

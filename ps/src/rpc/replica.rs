@@ -228,7 +228,10 @@ fn replication_spans(server: &ServerState, shards: &[v1::ShardRecords]) -> Vec<(
 }
 
 /// Returns the shard that the records are for, and their batch if they are valid.
-pub(crate) fn parse(source: ServerRef, shard: v1::ShardRecords) -> (ShardKey, Option<IncomingBatch>) {
+pub(crate) fn parse(
+    source: ServerRef,
+    shard: v1::ShardRecords,
+) -> (ShardKey, Option<IncomingBatch>) {
     let key = ShardKey { job: JobId(shard.job), shard: ShardId(shard.shard) };
     let records = shard.records.into_iter().map(Record::try_from).collect::<Result<Vec<_>, _>>();
     let incoming = records.and_then(|records| {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_core::simd::prefetch::prefetch;
 
-pub(crate) use self::clock::Clock;
+pub(crate) use self::clock::{Clock, USES_MAX};
 pub(crate) use self::pins::Pins;
 use crate::storage::arena::{Arena, HEADER_WORDS};
 use crate::storage::disk::{Damage, Disk, Purpose, Read, Segment, Write, checksum, read_together};

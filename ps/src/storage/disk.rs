@@ -152,8 +152,16 @@ impl Disk {
         if self.space.lock().has_failed {
             return 0;
         }
-        let live_bytes_max = (self.limit as f64 * LIVE_SHARE_MAX) as u64;
-        live_bytes_max.saturating_sub(self.live_bytes.load(Ordering::Relaxed))
+        self.live_bytes_max().saturating_sub(self.live_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns the bytes by which the rows exceed their share of the limit.
+    pub(crate) fn excess_bytes(&self) -> u64 {
+        self.live_bytes.load(Ordering::Relaxed).saturating_sub(self.live_bytes_max())
+    }
+
+    fn live_bytes_max(&self) -> u64 {
+        (self.limit as f64 * LIVE_SHARE_MAX) as u64
     }
 
     /// Returns the size of the segments that wait for [`Disk::flush`], in bytes.

@@ -212,10 +212,7 @@ mod tests {
         let free = || memory.free().unwrap();
         let after_peak = free();
         memory.sample(pool::total_bytes());
-        assert!(
-            free() - after_peak < peak / 100,
-            "one sample does not erase the peak"
-        );
+        assert!(free() - after_peak < peak / 100, "one sample does not erase the peak");
         (0..2000).for_each(|_| memory.sample(pool::total_bytes()));
         assert!(free() > (1 << 40) - 8 * 1024 * MIB);
     }

@@ -1,5 +1,6 @@
 //! Tests of servers over real gRPC, with a scripted coordinator.
 
+mod disk;
 mod memory;
 mod rounds;
 

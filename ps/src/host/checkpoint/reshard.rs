@@ -63,7 +63,11 @@ impl NewShards {
     }
 
     /// Calls `call` with a loaded shard, so that its rows can move to disk.
-    pub(crate) fn with<T>(&self, key: ShardKey, call: impl FnOnce(&mut ShardState) -> T) -> Option<T> {
+    pub(crate) fn with<T>(
+        &self,
+        key: ShardKey,
+        call: impl FnOnce(&mut ShardState) -> T,
+    ) -> Option<T> {
         self.0.lock().get_mut(&key.job)?.loaded.get_mut(&key.shard).map(call)
     }
 

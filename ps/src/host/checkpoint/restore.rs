@@ -215,7 +215,11 @@ async fn release_if_stalled<T>(
 }
 
 /// Feeds a file's chunks to the loader. Fails if the file is corrupt or the server has no room.
-fn fill(mut loader: Loader, mut reader: ShardReader, server: &ServerState) -> anyhow::Result<Loader> {
+fn fill(
+    mut loader: Loader,
+    mut reader: ShardReader,
+    server: &ServerState,
+) -> anyhow::Result<Loader> {
     while let Some(chunk) = reader.next_piece()? {
         match loader.load(chunk) {
             Ok(false) => make_room(server, loader.state_mut())?,

@@ -5,7 +5,7 @@ use crate::storage::arena::Arena;
 
 /// The number of times that the hand can pass a row without choosing it. A step counts twice,
 /// with its pull and its push.
-const USES_MAX: u8 = 8;
+pub(crate) const USES_MAX: u8 = 8;
 
 /// The recent uses of a table's hot rows. The last row of the arena takes the place of one that
 /// leaves, just behind the hand, so a new row gets a whole turn.

@@ -39,11 +39,22 @@ async fn start(
     limit: u64,
     log: impl Into<Stdio>,
 ) -> (Guard, v1::ServerRef) {
+    start_with(script, name, limit, log, &[]).await
+}
+
+async fn start_with(
+    script: &Script,
+    name: &str,
+    limit: u64,
+    log: impl Into<Stdio>,
+    flags: &[&str],
+) -> (Guard, v1::ServerRef) {
     let child = Command::new(env!("CARGO_BIN_EXE_downpour-ps"))
         .args(["--name", name, "--listen", "127.0.0.1:0", "--coordinators", &script.address])
         .args(["--memory-limit", &limit.to_string(), "--data-threads", "2"])
         // Keep the backup in the in-sync set even on a slow machine.
         .args(["--backup-timeout-ms", "60000"])
+        .args(flags)
         .env_clear()
         .stdin(Stdio::null())
         .stderr(log)
@@ -260,4 +271,29 @@ async fn round_reserves_no_more_new_rows_than_fit_in_memory() {
     // memory when the round ends.
     let (rejected, _) = client.fill(48 << 20).await;
     assert!(rejected > 0, "the first keys fit");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_are_rejected_only_once_the_disks_are_full() {
+    let script = Script::start().await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let disk = directory.path().to_str().expect("a UTF-8 path");
+    let disk_limit = (2 * SMALL_LIMIT).to_string();
+    let flags = ["--disk", disk, "--disk-limit", &disk_limit];
+    let (first, primary) = start_with(&script, "ps-0", SMALL_LIMIT, Stdio::null(), &flags).await;
+    let (second, backup) = start_with(&script, "ps-1", SMALL_LIMIT, Stdio::null(), &flags).await;
+    create_job(&script, &[primary, backup]);
+    let mut client = Client::new(&script, primary);
+    let (first_rejected, rejected) = client.fill(3 * SMALL_LIMIT).await;
+    assert!(
+        first_rejected * (DIM * 4) as u64 > SMALL_LIMIT * 5 / 4,
+        "rows should use most of the disk, but key {first_rejected} was rejected"
+    );
+    assert_eq!(client.push(0..KEYS).await.rejection, None, "known keys are trained");
+    assert_eq!(client.pull(0).await, 2.0);
+    assert_eq!(client.pull(first_rejected - 1).await, 1.0);
+    assert_eq!(client.pull(rejected).await, 0.0, "a rejected key keeps its initial value");
+    for peak in [peak_bytes(&first.0), peak_bytes(&second.0)] {
+        assert!(peak <= SMALL_LIMIT + SMALL_LIMIT / 50, "{peak} bytes at a limit of {SMALL_LIMIT}");
+    }
 }

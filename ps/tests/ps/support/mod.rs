@@ -11,6 +11,7 @@ use downpour_proto::v1;
 use downpour_proto::v1::coordinator_server::{Coordinator, CoordinatorServer};
 use downpour_proto::v1::shard_client::ShardClient;
 use downpour_ps::Config;
+use downpour_ps::storage::disk::Disk;
 use futures::{Stream, StreamExt};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -170,7 +171,9 @@ impl Coordinator for Service {
                 } else {
                     let stays = |replica: &v1::ServerRef| !request.remove.contains(replica);
                     route.in_sync.retain(stays);
+                    route.in_sync.extend(&request.add);
                     route.learner = route.learner.filter(stays);
+                    route.learner.take_if(|learner| request.add.contains(learner));
                 }
             }
             (current, route.clone())
@@ -339,16 +342,22 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) async fn start(script: &Script, name: &str) -> Server {
+        Server::start_on(script, name, None).await
+    }
+
+    /// Starts a server that moves every row that it can to `disk`.
+    pub(crate) async fn start_on(script: &Script, name: &str, disk: Option<Arc<Disk>>) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
         let config = Config {
             name: name.into(),
             coordinators: vec![script.address.clone()],
             backup_timeout_ms: 300,
+            disk_cache_bytes: 1,
             ..Config::default()
         };
         let node = Node::default();
-        let running = tokio::spawn(downpour_ps::run(config, listener, node.clone()));
+        let running = tokio::spawn(downpour_ps::run_on(disk, config, listener, node.clone()));
         let client = ShardClient::new(channel(&address, Role::Server).expect("host and port"))
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
         wait_for("registration", || script.server(name)).await;
