@@ -10,6 +10,7 @@ use downpour_node::failpoint;
 use downpour_proto::transport::net;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_placement::Placing;
+use downpour_ps::host::inspect;
 use turmoil::Sim;
 
 use crate::cluster::{COORDINATORS, OTHERS, PROBES, SERVERS, SHARDS};
@@ -87,6 +88,8 @@ pub(crate) struct Injector {
     planned: u64,
     /// Time of the last action that servers could notice.
     last_disruption: Duration,
+    /// Whether any disk has had a defect so far.
+    has_broken_disk: bool,
     pub(crate) done: Vec<String>,
 }
 
@@ -108,6 +111,7 @@ impl Injector {
             agenda: BTreeMap::new(),
             planned: 0,
             last_disruption: Duration::ZERO,
+            has_broken_disk: false,
             done: Vec::new(),
         }
     }
@@ -134,6 +138,11 @@ impl Injector {
         }
         let Some(&kind) = self.remaining.last() else { return };
         if now < self.next_at {
+            return;
+        }
+        // A damaged replica of an idle shard leaves late, and may take its whole server along.
+        if kind.can_lose_replica() && self.has_broken_disk && inspect::is_damage_pending() {
+            self.last_disruption = now;
             return;
         }
         if kind == Kind::IsolateServers && self.lacks_checkpoint() {
@@ -357,6 +366,7 @@ impl Injector {
                 }
             }
             Kind::Disk(defect) => {
+                self.has_broken_disk = true;
                 let host = rng.choose(&shared.servers_with_disk);
                 let end = now + rng.millis(500, 4000);
                 self.plan(now, Action::BreakDisk(host, defect));

@@ -80,6 +80,16 @@ fn each(mut visit: impl FnMut(&ServerState, &crate::host::hosted::Hosted)) {
     }
 }
 
+/// Returns true if an in-sync set may still list a replica that is damaged, or was dropped for it.
+#[must_use]
+pub fn is_damage_pending() -> bool {
+    let servers = SERVERS.lock();
+    servers.values().filter_map(|current| current.upgrade()?.load_full()).any(|host| {
+        host.lacks_in_sync_replica()
+            || host.all().iter().any(|hosted| hosted.shard.lock().is_damaged())
+    })
+}
+
 /// A lease ends by its server's clock, which drifts from that of the caller.
 fn contact(host: &ServerState, clock: Clock) -> Contact {
     host.lease.contact_at(BootTime(clock(&host.process.config.name)))

@@ -151,6 +151,18 @@ impl ServerState {
         self.shards.iter().map(|hosted| Arc::clone(&hosted)).collect()
     }
 
+    /// Returns true if this server has dropped a replica that its view still lists as in sync.
+    #[cfg(feature = "sim")]
+    pub(crate) fn lacks_in_sync_replica(&self) -> bool {
+        let dropped = Vec::from_iter(self.dropped.iter().map(|entry| (*entry.key(), *entry)));
+        dropped.into_iter().any(|(key, epoch)| {
+            let Some(view) = self.view(key.job) else { return false };
+            // A shard that has been rolled back since is loaded from a checkpoint.
+            view.requests.rollback_epoch(key.shard) <= Some(epoch)
+                && view.route(key.shard).is_some_and(|route| route.in_sync.contains(&self.me))
+        })
+    }
+
     /// Returns true if this server hosts no replicas.
     pub(crate) fn is_empty(&self) -> bool {
         self.shards.is_empty()

@@ -190,9 +190,10 @@ impl Shard {
                 self.log.trim(self.commit);
             }
         }
-        // A damaged replica may have applied the records to garbage.
-        let diverged = self.diverged || self.is_damaged();
-        let not_ready = !backup || diverged || followed.is_err();
+        // A damaged replica may have applied the records to garbage. That is no divergence, which
+        // tells operators of a bug or of bad memory.
+        let diverged = self.diverged && !self.is_damaged();
+        let not_ready = !backup || diverged || self.is_damaged() || followed.is_err();
         (Ack { epoch: self.epoch, last: self.last(), not_ready, diverged }, followed)
     }
 
