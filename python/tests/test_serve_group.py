@@ -414,7 +414,7 @@ def test_group_refuses_to_follow_without_rare_rows(trainer: Trainer, tmp_path: P
     with Group(tmp_path, "--model", export, "--follow", location) as group:
         group.start(0)
         assert group.processes[0].wait(60) != 0
-        assert "export it without --min-count" in group.log(0).read_text()
+        assert "export all rows, or do not follow the job" in group.log(0).read_text()
         group.start(0, "--model", export)
         eventually(lambda: group.is_ready(0))
 

@@ -140,7 +140,7 @@ impl Follower {
         {
             let problem = format!(
                 "it lacks {rows} rare rows that the checkpoints have, so the servers of a group \
-                 would disagree about them; export it without --min-count, or leave out --follow"
+                 would disagree about them; export all rows, or do not follow the job"
             );
             return Err(Error::model(format!("the export of job {:?}", self.job), problem));
         }

@@ -25,6 +25,7 @@ mod error;
 mod follow;
 mod group;
 mod grpc;
+mod indexes;
 mod inputs;
 mod json;
 mod listener;

@@ -126,7 +126,7 @@ impl Group {
             let step = editions.step(peers, Instant::now());
             // The lock keeps two editions from being published in the wrong order.
             if let Some(edition) = step.entered {
-                crate::catalog::publish(server, edition.indexes.clone());
+                crate::indexes::publish(server, edition.indexes.clone());
             }
             step.dropped
         });
