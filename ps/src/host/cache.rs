@@ -377,7 +377,9 @@ mod tests {
         let hosted = server.all().pop().expect("one shard");
         let keys = Vec::from_iter(1..=ROWS);
         let push = push_of(SessionId(1), 1, vec![rows(COUNTS, 1, &keys, 1.0)]);
-        server.with(&hosted, |shard| shard.push(context(1), push, Contact::Leased, u64::MAX));
+        let epoch = hosted.shard.lock().epoch();
+        server
+            .with(&hosted, |shard| shard.push(context(epoch, 1), push, Contact::Leased, u64::MAX));
         let snapshot = hosted.shard.lock().open_snapshot(Lsn::ZERO).expect("a primary");
         let mut loader = Loader::new(hosted.shard.lock().state().identity());
         loop {

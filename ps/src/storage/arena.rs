@@ -172,6 +172,11 @@ impl Arena {
         }
     }
 
+    /// Returns the spare slab to the pool, where it could keep a whole chunk from being freed.
+    pub(crate) fn free_spare(&mut self) {
+        self.bytes -= self.spare.take().map_or(0, |spare| spare.bytes());
+    }
+
     /// Iterates over all row numbers in allocation order.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u32> + '_ {
         self.numbers_from(0)

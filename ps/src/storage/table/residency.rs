@@ -251,6 +251,7 @@ impl Table {
                 freed += saving;
             }
         }
+        self.arena.free_spare();
         freed
     }
 
