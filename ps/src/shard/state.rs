@@ -115,6 +115,7 @@ struct VariableState {
 }
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each table a cache miss")]
 enum Parameters {
     Table(Table),
     Dense(Box<Dense>),

@@ -208,7 +208,7 @@ impl Table {
             match samples {
                 Some(samples) => self.put_with_new(&batch, (keys, rows), samples, out),
                 None => {
-                    self.put_with_new(&batch, (keys, rows), &mut self.presample(keys, rows), out)
+                    self.put_with_new(&batch, (keys, rows), &mut self.presample(keys, rows), out);
                 }
             }
             return false;

@@ -1,6 +1,7 @@
 //! Cold rows as they were at one moment, which are read in the order of the file.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::OccupiedEntry;
 use std::sync::Arc;
 
 use crate::storage::disk::{Damage, Purpose, Read, Segment, read_together};
@@ -98,7 +99,7 @@ impl Pins {
     /// false if there is none, or if it has not been read.
     pub(crate) fn pop(&mut self, mut each: impl FnMut(&[u32])) -> bool {
         let first = self.segments.first_entry().filter(|first| first.get().words.is_some());
-        let Some(Pinned { slots, words, .. }) = first.map(|first| first.remove()) else {
+        let Some(Pinned { slots, words, .. }) = first.map(OccupiedEntry::remove) else {
             return false;
         };
         for (slot, row) in words.unwrap_or_default().chunks_exact(self.stride).enumerate() {
