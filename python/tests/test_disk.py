@@ -111,8 +111,7 @@ def compare(tmp_path, scenario, servers=1):
     """Runs `scenario(run)` with and without a disk."""
     runs = []
     for has_disk in (False, True):
-        flags = ["--failure-timeout-ms=3000"] if servers > 2 else []
-        with Cluster(tmp_path, servers, coordinator_flags=flags, disk=has_disk) as cluster:
+        with Cluster(tmp_path, servers, disk=has_disk) as cluster:
             runs.append(Run(cluster, has_disk))
             scenario(runs[-1])
             assert not has_disk or cluster.metric("disk_reads_total") > 0
