@@ -505,7 +505,7 @@ impl Shard {
         if let Err(not_served) = self.serving(epoch, contact) {
             return PushOutcome::NotServed(not_served);
         }
-        if view_version > self.view.version {
+        if view_version > self.view.version || self.state.is_rewriting() {
             return PushOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
         }
         let rollback_epoch = self.state.rollback_epoch();
@@ -606,10 +606,14 @@ impl Shard {
     /// Returns the state for a pull addressed to `epoch`.
     ///
     /// # Errors
-    /// Fails if this replica does not serve that epoch, is the only replica and has no lease, or is
-    /// isolated.
+    /// Fails if this replica does not serve that epoch, is the only replica and has no lease, is
+    /// isolated, or is [rewriting](ShardState::is_rewriting) a table.
     pub fn read(&self, epoch: PrimaryEpoch, contact: Contact) -> Result<&ShardState, NotServed> {
-        self.serving(epoch, contact).map(|_| &self.state)
+        self.serving(epoch, contact)?;
+        match self.state.is_rewriting() {
+            true => Err(NotServed::Retry(RetryReason::NotReady)),
+            false => Ok(&self.state),
+        }
     }
 
     /// Opens a snapshot at the last record, covering everything newer than `newer_than` (the entire
@@ -719,7 +723,10 @@ impl Shard {
         self.effects.skipped_elements += applied.skipped_elements;
         self.effects.unadmitted_keys += applied.unadmitted_keys;
         let lsn = record.lsn;
-        if std::mem::take(&mut self.check_due) && self.peers().next().is_some() {
+        if !self.state.is_rewriting()
+            && std::mem::take(&mut self.check_due)
+            && self.peers().next().is_some()
+        {
             self.check = Some(DigestCheck { lsn, digest: self.state.sample_digest() });
         }
         if !matches!(record.body, Body::Push(_) | Body::EndRound(_)) {

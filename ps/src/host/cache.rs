@@ -152,6 +152,25 @@ pub(crate) async fn run(server: Arc<ServerState>) {
         if !on_disk_thread(&server, ServerState::maintain).await {
             sleep(EXHAUSTED_PAUSE).await;
         }
+        for hosted in server.sorted_replicas() {
+            finish_rewrite(&server, &hosted).await;
+        }
+    }
+}
+
+/// Rewrites the cold rows of a shard whose tables have new settings. The shard's lock is free
+/// between the steps, so that heartbeats go on.
+pub(crate) async fn finish_rewrite(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
+    while hosted.shard.lock().state().is_rewriting() {
+        let hosted = Arc::clone(hosted);
+        let step = move |server: &ServerState| {
+            server.with(&hosted, |shard| shard.state_mut().continue_rewrite());
+            server.reclaim(server.reserve());
+            true
+        };
+        if !on_disk_thread(server, step).await {
+            return;
+        }
     }
 }
 
@@ -265,9 +284,14 @@ impl ServerState {
         self.free_memory() < self.reserve() || self.process.config.disk_cache_bytes > 0
     }
 
-    fn sources(&self) -> Vec<Source<'_>> {
+    fn sorted_replicas(&self) -> Vec<Arc<Hosted>> {
         let mut all = self.all();
         all.sort_by_key(|hosted| hosted.key);
+        all
+    }
+
+    fn sources(&self) -> Vec<Source<'_>> {
+        let all = self.sorted_replicas();
         let new = self.new_shards.keys().into_iter().map(|key| Source::New(&self.new_shards, key));
         all.into_iter().map(Source::Hosted).chain(new).collect()
     }

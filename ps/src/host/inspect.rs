@@ -147,7 +147,8 @@ pub fn acknowledging_replicas(clock: Clock) -> Vec<(ShardId, ServerRef, usize)> 
 pub fn replicas() -> Vec<Replica> {
     let mut replicas = Vec::new();
     each(|host, hosted| {
-        let shard = hosted.shard.lock();
+        let mut shard = hosted.shard.lock();
+        shard.state_mut().finish_rewrite();
         replicas.push(Replica {
             server: host.me,
             job: hosted.key.job,

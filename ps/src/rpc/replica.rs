@@ -187,7 +187,10 @@ pub(crate) async fn apply_records(
     let mut shards = Vec::with_capacity(batches.len());
     let mut throttle = Throttle::start();
     for (key, batch) in batches {
-        let batch = batch.filter(|_| !out_of_space.contains(&key));
+        let is_ready = |batch: &IncomingBatch| {
+            !out_of_space.contains(&key) && !gate::awaits_rewrite(&server, key, &batch.records)
+        };
+        let batch = batch.filter(is_ready);
         if let Some(batch) = &batch {
             gate::make_room_for(&server, key, &batch.records).await;
         }

@@ -191,6 +191,9 @@ impl Shard {
         contact: Contact,
     ) -> Result<Ticket, NotServed> {
         self.may_log(epoch, contact)?;
+        if self.state.is_rewriting() {
+            return Err(NotServed::Retry(RetryReason::NotReady));
+        }
         if let Some(end) = self.state.resolve_round(round) {
             if self.id == CLOCK_SHARD {
                 // Only this shard decides rounds. A round that it has not decided can be known

@@ -53,7 +53,7 @@ impl Shard {
             return false;
         }
         // An evaluation needs the same rows from its start to its end.
-        if !self.view.requests.holds.is_empty() {
+        if !self.view.requests.holds.is_empty() || self.state.is_rewriting() {
             return false;
         }
         let mut pending = false;

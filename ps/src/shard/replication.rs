@@ -240,6 +240,7 @@ impl Shard {
             let lsn = record.lsn;
             self.log.push(Arc::new(record));
             if let Some(check) = check.filter(|check| check.lsn == lsn)
+                && !self.state.is_rewriting()
                 && check.digest != self.state.sample_digest()
             {
                 self.diverged = true;

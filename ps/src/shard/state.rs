@@ -102,6 +102,7 @@ pub struct ShardState {
     /// Whether a table has been asked to spill, and the one that was asked first last time.
     has_spilled: bool,
     first_spilled: usize,
+    is_rewriting: bool,
     damage: Damage,
 }
 
@@ -203,6 +204,7 @@ impl ShardState {
             snapshots: Snapshots::default(),
             has_spilled: false,
             first_spilled: 0,
+            is_rewriting: false,
             damage: Damage::default(),
         }
     }
@@ -304,6 +306,9 @@ impl ShardState {
         if previous != last || lsn <= last || lsn != last.next_in(lsn.epoch()) {
             return Err(ApplyError::OutOfOrder { record: lsn, previous, last });
         }
+        if record.needs_rows() {
+            self.finish_rewrite();
+        }
         let applied = match &record.body {
             Body::Push(push) => self.apply_push(source, push, lsn)?,
             Body::Define(variable) => self.define(variable, lsn)?,
@@ -366,6 +371,7 @@ impl ShardState {
     /// Opens a snapshot at the last record, omitting the rows and blocks last written at or before
     /// `newer_than`.
     pub fn open_snapshot(&mut self, newer_than: Lsn) -> SnapshotId {
+        self.finish_rewrite();
         let mut keys = Vec::new();
         let variable = |VariableState { variable, steps, .. }: &VariableState| {
             let table = self.table(variable.id).map(|table| table.snapshot_state(newer_than));

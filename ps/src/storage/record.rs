@@ -197,6 +197,11 @@ pub(crate) fn checked_part_bytes(part: &v1::PushPart) -> Result<usize, Invalid> 
 const RECORD_BYTES: usize = 128;
 
 impl Record {
+    /// Returns true if applying the record may read or change rows.
+    pub(crate) fn needs_rows(&self) -> bool {
+        matches!(self.body, Body::Push(_) | Body::EndRound(_) | Body::Evict(_))
+    }
+
     /// Returns the approximate memory cost of retaining this record, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {

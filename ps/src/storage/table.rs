@@ -16,6 +16,7 @@
 mod assignment;
 mod eviction;
 mod residency;
+mod rewrite;
 mod row_hints;
 mod settings;
 mod stale;
@@ -38,6 +39,7 @@ use downpour_core::simd::instruction_set::InstructionSet;
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 
 use eviction::{LazyLifecycle, Lifecycle};
+use rewrite::{Conversion, Rewrite};
 pub(crate) use row_hints::Access;
 use row_hints::HINTED_KEYS_MAX;
 pub(crate) use row_hints::RowHints;
@@ -45,9 +47,7 @@ use settings::Settings;
 pub(crate) use settings::TableConfig;
 pub(crate) use stale::StaleRows;
 
-use crate::storage::arena::{
-    Arena, ArenaRef, Batch, HEADER_WORDS, key_of, put_key, put_stamp, stamp_of,
-};
+use crate::storage::arena::{Arena, ArenaRef, Batch, HEADER_WORDS, put_key, put_stamp, stamp_of};
 use crate::storage::cold::{Cold, Headers, is_cold};
 use crate::storage::index::{BATCH, Index, NONE};
 use crate::storage::pool::LINE_WORDS;
@@ -66,6 +66,7 @@ pub(crate) struct Table {
     arena: Arena,
     /// `None` until the table has been asked to spill.
     cold: Option<Box<Cold>>,
+    rewrite: Option<Box<Rewrite>>,
     snapshots: RowSnapshots,
     pull_cache: RefCell<PullCache>,
     /// Whether this replica has applied a gradient since the last time mark. Imports do not count,
@@ -84,6 +85,7 @@ impl Table {
             index: Index::default(),
             arena: Arena::new(settings.layout.words()),
             cold: None,
+            rewrite: None,
             settings,
             snapshots: RowSnapshots::default(),
             pull_cache: RefCell::default(),
@@ -97,7 +99,8 @@ impl Table {
     ///
     /// If `resets`, or if the layout changes, all rows are rewritten and get the LSN `lsn`, so that
     /// the next incremental checkpoint contains them. A reset keeps the weights and initializes the
-    /// slots. Returns true in that case, and open snapshots must then be closed.
+    /// slots. Returns true in that case, and open snapshots must then be closed. The table may
+    /// be left [rewriting](Table::is_rewriting).
     pub(crate) fn configure(
         &mut self,
         (optimizer, storage): (OptimizerSpec, Storage),
@@ -105,39 +108,23 @@ impl Table {
         resets: bool,
         lsn: Lsn,
     ) -> bool {
-        let dim = self.settings.dim;
         let old_layout = self.settings.layout;
-        self.settings = self.settings.with(optimizer, storage, shards);
-        let layout = self.settings.layout;
+        let settings = self.settings.with(optimizer, storage, shards);
+        let layout = settings.layout;
+        let rewrites = resets || layout != old_layout;
+        if rewrites {
+            self.finish_rewrite();
+        }
+        self.settings = settings;
         if self.lifecycle.is_used() || storage != Storage::default() {
             self.lifecycle.configure(storage, storage.counter_bytes(layout) / u64::from(shards));
         }
         self.arena.has_small_slabs = storage.max_bytes.is_some();
-        if !resets && layout == old_layout {
-            return false;
+        if rewrites {
+            let reset = resets.then_some(optimizer);
+            self.start_rewrite(Conversion { from: old_layout, reset, lsn });
         }
-        // The snapshots would keep the old segments until all new ones are written.
-        self.snapshots = RowSnapshots::default();
-        let (old_hot, old_cold) = self.take_rows();
-        let mut values = vec![0.0; old_layout.values().max(layout.values())];
-        let mut add = |table: &mut Self, old: &[u32]| {
-            let floats = bytemuck::cast_slice(&old[HEADER_WORDS..]);
-            old_layout.decode(floats, &mut values[..old_layout.values()]);
-            let updates = if old_layout.counted { values[old_layout.floats] } else { 0.0 };
-            if resets {
-                optimizer.init_state(&mut values[dim..layout.floats]);
-            }
-            values[layout.floats..].fill(updates);
-            let row = table.add(key_of(old));
-            let words = table.restamp(row, RowStamp::new(lsn, stamp_of(old).is_imported()));
-            layout.encode(&values[..layout.values()], words);
-            row
-        };
-        old_hot.drain(|old| _ = add(self, old));
-        if let Some(old_cold) = old_cold {
-            self.rewrite_cold(*old_cold, add);
-        }
-        true
+        rewrites
     }
 
     /// Removes all rows, without recording an eviction.

@@ -289,6 +289,7 @@ async fn store(
     let newer_than = spec.newer_than.get(shard.0 as usize).copied().unwrap_or(Lsn::ZERO);
     #[cfg(feature = "sim")]
     crate::host::inspect::before_save(&view.spec.name, shard).await;
+    crate::host::cache::finish_rewrite(server, hosted).await;
     crate::host::eviction::finish(server, hosted).await;
     let previous = hosted.last_increment.lock().take_if(|(uri, _)| *uri == spec.uri);
     let previous = previous.filter(|_| newer_than == Lsn::ZERO).map(|(_, lsn)| lsn);

@@ -86,6 +86,7 @@ async fn transfer_while_needed(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
                 || !hosted.shard.lock().needs_transfer()
         };
         let turn = host.process.pacer.take_turn(is_exempt).await;
+        crate::host::cache::finish_rewrite(host, hosted).await;
         let Some(transfer) = host.with(hosted, Shard::start_transfer) else { return };
         let job = hosted.key.job;
         let shard = hosted.key.shard;

@@ -67,6 +67,7 @@ impl ShardState {
             // An open snapshot has announced the previous layout. Its reader starts again.
             self.close_snapshots();
         }
+        self.update_is_rewriting();
         self.recount_reserved_bytes();
         Ok(ApplyStats::default())
     }

@@ -40,6 +40,35 @@ impl ShardState {
         self.damage.get()
     }
 
+    /// Returns true if a table lacks cold rows that are still to get its new settings. Until then,
+    /// rows must not be read or counted. Records and snapshots finish the rewrite by themselves.
+    #[inline]
+    #[must_use]
+    pub fn is_rewriting(&self) -> bool {
+        self.is_rewriting
+    }
+
+    /// Rewrites the next megabyte of such rows, and waits for the disk meanwhile.
+    pub fn continue_rewrite(&mut self) {
+        let first = self.tables().find(|(_, table)| table.is_rewriting()).map(|(id, _)| id);
+        if let Some((table, _)) = first.and_then(|id| self.table_mut(id)) {
+            table.continue_rewrite();
+        }
+        self.update_is_rewriting();
+    }
+
+    /// Rewrites all such rows, which can take minutes.
+    pub fn finish_rewrite(&mut self) {
+        while self.is_rewriting {
+            self.continue_rewrite();
+        }
+    }
+
+    pub(super) fn update_is_rewriting(&mut self) {
+        let is_rewriting = self.tables().any(|(_, table)| table.is_rewriting());
+        self.is_rewriting = is_rewriting;
+    }
+
     /// Plans to load the cold rows of `lists`, and counts a use of the hot ones. Unknown variables
     /// and keys are ignored.
     pub fn plan_rows<'a>(&mut self, lists: impl Iterator<Item = (VariableId, Keys<'a>)>) -> Fetch {

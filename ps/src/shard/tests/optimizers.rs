@@ -1,15 +1,19 @@
 //! Changes to optimizers, and learning rate scales (docs/internals/protocol.md 2.9).
 
+use std::sync::Arc;
+
 use downpour_core::id::{Lsn, SessionId};
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::{OptimizerKind, OptimizerSpec, PushRate};
 use downpour_core::protocol::clocks::Round;
 use downpour_proto::tensor::Keys;
+use downpour_proto::v1::RetryReason;
 
 use super::fixture::*;
-use crate::shard::Shard;
 use crate::shard::snapshot_loader::Loader;
 use crate::shard::state::Version;
+use crate::shard::{Contact, NotServed, PushOutcome, Shard};
+use crate::storage::disk::{Disk, Geometry, MemoryDevice};
 use crate::storage::record::{Change, Update};
 
 fn rule(kind: OptimizerKind) -> impl Fn(OptimizerSpec) -> OptimizerSpec {
@@ -49,6 +53,28 @@ fn another_rule_keeps_the_weights_and_resets_the_state() {
     // Only the first step of Adam moves a weight by the entire learning rate.
     train(&mut primary, 2, &[5], 2.0);
     assert!((before[0] - weights(&primary, 5)[0] - 0.5).abs() < 1e-5);
+    replicate(&mut primary, &mut backup);
+    assert_eq!(encoded(&backup), encoded(&primary));
+}
+
+#[test]
+fn cold_rows_get_another_rule_in_steps() {
+    let [mut primary, mut backup] = cluster();
+    let keys = Vec::from_iter(1..=200);
+    train(&mut primary, 1, &keys, -3.0);
+    let geometry = Geometry { segment_bytes: 256, block_bytes: 16 };
+    let disk = Disk::new(Arc::new(MemoryDevice::default()), geometry, 1 << 20);
+    primary.state_mut().spill(&disk, 1.0);
+    let view = with_optimizer(&primary.view, EMBEDDING, rule(OptimizerKind::Adam));
+    primary.on_view(view);
+    let refused = NotServed::Retry(RetryReason::NotReady);
+    assert_eq!(primary.read(primary.epoch(), Contact::Leased).err(), Some(refused));
+    let early = push_of(SESSION, 2, vec![rows(EMBEDDING, 3, &keys, 1.0)]);
+    assert_eq!(push(&mut primary, early), PushOutcome::NotServed(refused));
+
+    primary.state_mut().continue_rewrite();
+    assert!(primary.state().cold_rows() > 150);
+    train(&mut primary, 2, &keys[..100], 2.0);
     replicate(&mut primary, &mut backup);
     assert_eq!(encoded(&backup), encoded(&primary));
 }

@@ -14,9 +14,6 @@ use crate::storage::disk::{Damage, Disk, Purpose, Read, Write};
 use crate::storage::index::{BATCH, NONE};
 use crate::storage::snapshot::SnapshotId;
 
-/// The size of the segments that a rewrite of all rows reads at once.
-const REWRITE_BYTES: usize = 1 << 20;
-
 impl Table {
     #[inline]
     pub(super) fn headers(&self) -> Headers<'_> {
@@ -214,7 +211,7 @@ impl Table {
     }
 
     /// Returns the number of rows in a segment, or `None` if the hot rows cannot fill one.
-    fn attach(&mut self, disk: &Arc<Disk>, damage: &Damage) -> Option<usize> {
+    pub(super) fn attach(&mut self, disk: &Arc<Disk>, damage: &Damage) -> Option<usize> {
         let capacity = Cold::capacity_for(disk, &self.arena);
         if capacity == 0 || self.arena.len() < capacity {
             return None;
@@ -256,7 +253,7 @@ impl Table {
     }
 
     /// Makes a segment's worth of ascending hot `rows` cold. Returns false if the disk is full.
-    fn spill_rows(&mut self, rows: &[u32]) -> bool {
+    pub(super) fn spill_rows(&mut self, rows: &[u32]) -> bool {
         let Table { arena, cold: Some(cold), index, snapshots, settings, .. } = self else {
             return false;
         };
@@ -267,33 +264,6 @@ impl Table {
         }
         rows.iter().rev().for_each(|&row| self.close_gap(row));
         true
-    }
-
-    /// Passes the header and values of each of the `old` rows to `add`, which returns a new hot
-    /// row. Those return to the disk at once, so a table that exceeds memory can be rewritten.
-    pub(super) fn rewrite_cold(
-        &mut self,
-        old: Cold,
-        mut add: impl FnMut(&mut Self, &[u32]) -> u32,
-    ) {
-        let disk = Arc::clone(&old.disk);
-        let damage = old.damage.clone();
-        let mut pins = old.pin(|_| true);
-        drop(old);
-        // These are the last rows of the arena, so no other spill renumbers them.
-        let mut added = Vec::new();
-        while !pins.is_empty() {
-            pins.load(REWRITE_BYTES);
-            pins.pop(|words| {
-                added.push(add(self, words));
-                if self.attach(&disk, &damage) == Some(added.len()) {
-                    // After a failed write, the rows stay in memory.
-                    _ = disk.flush();
-                    self.spill_rows(&added);
-                    added.clear();
-                }
-            });
-        }
     }
 }
 

@@ -140,6 +140,7 @@ proptest! {
                     for table in tables {
                         let settings = (table.settings.optimizer, Storage::default());
                         prop_assert!(table.configure(settings, 1, true, Lsn(lsn)));
+                        table.finish_rewrite();
                     }
                     snapshot = None;
                 }
