@@ -59,6 +59,9 @@ const CONCURRENCY: usize = 4;
 /// between the first and last snapshot, whose steps are trained again after a restore.
 const SMALL_BYTES: u64 = 64 << 20;
 const SMALL_CONCURRENCY: usize = 32;
+/// The free memory that a server with rows on disk needs to save `CONCURRENCY` shards at a time.
+/// Their buffers grow faster than rows are spilled.
+const CONCURRENT_BYTES_MIN: u64 = 32 << 20;
 /// Time without progress in the store after which a snapshot that delays pushes is abandoned.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout per coordinator for reporting saved shards.
@@ -149,10 +152,13 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
             }
         };
         let bytes = due.iter().map(|hosted| hosted.shard.lock().state().snapshot_bytes()).sum();
+        let memory = &server.process.memory;
+        let is_short = server.cache.has_spilled()
+            && memory.free().is_some_and(|free| free < CONCURRENT_BYTES_MIN);
         let concurrency = match bytes {
             ..SMALL_BYTES => SMALL_CONCURRENCY,
             // Each upload needs buffers.
-            _ if server.process.memory.is_full() => 1,
+            _ if is_short || memory.is_full() => 1,
             _ => CONCURRENCY,
         };
         let saves = due.into_iter().map(|hosted| async {
