@@ -186,13 +186,10 @@ class Trainer:
         self.job = job
         self.model = model
         self.optimizer = job.optimizer(model, sparse=downpour.optim.Adagrad(lr=0.05))
-        self.loops = 0
         self.rejected_keys = None
 
     def steps(self, data):
-        # With another seed, the job also trains data that it has seen.
-        self.loops += 1
-        options = {"shuffle": False, "seed": self.loops, "pipeline_depth": 1, "progress": False}
+        options = {"shuffle": False, "pipeline_depth": 1, "progress": False}
         loader = self.job.loader(data, self.model.schema, BATCH_SIZE, **options)
         for batch in loader:
             self.optimizer.zero_grad()
@@ -203,8 +200,8 @@ class Trainer:
         self.rejected_keys = loader.rejected_keys
 
     def train(self, data):
-        for _ in self.steps(data):
-            pass
+        if not list(self.steps(data)):
+            sys.exit("the job has skipped data that it had already trained")
 
 
 def part(data, start, end):
@@ -480,14 +477,14 @@ def lifecycle(args):
             with stage(args, "train") as figures:
                 trainer.train(distinct_ids(columns, ids))
                 # These rows are on disk by now.
-                trainer.train(distinct_ids(columns, ids[::16]))
+                trainer.train(distinct_ids(columns, ids[1::16]))
                 cold = sum(server.metric("cold_rows") for server in cluster.servers.values())
                 figures |= {"rows": rows, "cold_share": cold / rows / 2}
             bits = check_rows(cluster, job, sample, None, rows)
             with stage(args, "kill"):
                 cluster.servers["ps-0"].close()
                 check_rows(cluster, job, sample, bits, rows)
-                trainer.train(sample)
+                trainer.train(distinct_ids(columns, ids[2:BATCH_SIZE]))
             bits = check_rows(cluster, job, sample, None, rows)
             with stage(args, "repair"):
                 cluster.start_server("ps-0")

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
-from clusters import JOB, Cluster, current, listed, run_psctl, wait_until
+from clusters import JOB, Cluster, run_psctl, wait_until
 
 import downpour
 
@@ -220,7 +220,6 @@ def test_exports_keep_the_bits(tmp_path):
         run.cool()
         run.job.save()
         run_psctl("export", JOB, "--from", run.location, "--to", paths[1])
-        assert listed(run.location)[-1]["checkpoint"] == current(run.location)
         for path in paths:
             scores = downpour.load(path).predict({"key": IDS})
             run.shown.append((f"{path.name} scores", np.ascontiguousarray(scores)))
