@@ -18,13 +18,16 @@ const GEOMETRIES: [(usize, usize); 4] = [(48, 4), (96, 16), (128, 32), (256, 64)
 const CACHE_BYTES: [u64; 4] = [1, 1, 16 << 10, 64 << 10];
 /// The rows of a server soon exceed the first limit, and never reach the others.
 const LIMITS: [u64; 4] = [4 << 10, 1 << 30, 1 << 30, 1 << 30];
-/// The delays of a healthy disk.
+/// The usual delays of a healthy disk.
 const DELAYS_MS: [u64; 4] = [0, 0, 4, 16];
+/// One batch in this many stalls for so long that its rows can change and be spilled again.
+const STALL_ONE_IN: u64 = 24;
+const STALL_MS: (u64, u64) = (100, 400);
 
 /// What is wrong with a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Defect {
-    /// Each batch of reads or writes takes up to 1.5 seconds.
+    /// Batches of reads or writes take up to 1.5 seconds.
     Slow,
     /// Reads fail.
     FailedReads,
@@ -69,7 +72,6 @@ impl ServerDisk {
         let cache_bytes = rng.choose(&CACHE_BYTES);
         let delay = Duration::from_millis(rng.choose(&DELAYS_MS));
         tracing::info!(host, segment_bytes, limit, cache_bytes, ?delay, "new disk");
-        inspect::delay_disk(host, delay);
         let state = DeviceState { rng, defects: Vec::new(), lost: BTreeMap::new(), failures: 0 };
         let device = Arc::new(FaultyDevice {
             content: MemoryDevice::default(),
@@ -90,12 +92,22 @@ impl ServerDisk {
         self.device.state.lock().failures
     }
 
+    /// Draws the delay of the batches that start in the next tick, so that they end out of order.
+    /// A healthy disk stalls only if `may_stall`.
+    pub(crate) fn vary_delay(&self, may_stall: bool) {
+        let mut state = self.device.state.lock();
+        let delay = if state.is_affected(Defect::Slow) {
+            state.rng.millis(30, 1500)
+        } else if may_stall && state.rng.below(STALL_ONE_IN) == 0 {
+            state.rng.millis(STALL_MS.0, STALL_MS.1)
+        } else {
+            self.delay
+        };
+        inspect::delay_disk(self.host, delay);
+    }
+
     pub(crate) fn add_defect(&self, defect: Defect) {
         let mut state = self.device.state.lock();
-        if defect == Defect::Slow {
-            let max_ms = state.rng.choose(&[100, 400, 1500]);
-            inspect::delay_disk(self.host, state.rng.millis(30, max_ms));
-        }
         // A rare failure is found in the middle of an operation, and a constant one at its start.
         let one_in = state.rng.choose(&[1, 2, 8]);
         state.defects.push((defect, one_in));
@@ -105,14 +117,10 @@ impl ServerDisk {
     pub(crate) fn repair(&self, defect: Defect) {
         let mut state = self.device.state.lock();
         state.defects.retain(|(known, _)| *known != defect);
-        match defect {
-            Defect::Slow => inspect::delay_disk(self.host, self.delay),
-            Defect::LostWrites => {
-                for (offset, bytes) in std::mem::take(&mut state.lost) {
-                    self.device.content.write(offset, &bytes).expect("memory does not fail");
-                }
+        if defect == Defect::LostWrites {
+            for (offset, bytes) in std::mem::take(&mut state.lost) {
+                self.device.content.write(offset, &bytes).expect("memory does not fail");
             }
-            Defect::FailedReads | Defect::FlippedBits | Defect::FailedWrites => {}
         }
     }
 }
@@ -137,9 +145,14 @@ struct DeviceState {
 
 impl DeviceState {
     /// Returns true if `defect` affects the next operation.
-    fn fails(&mut self, defect: Defect) -> bool {
+    fn is_affected(&mut self, defect: Defect) -> bool {
         let found = self.defects.iter().find(|(known, _)| *known == defect);
-        let fails = found.is_some_and(|&(_, one_in)| self.rng.below(one_in) == 0);
+        found.is_some_and(|&(_, one_in)| self.rng.below(one_in) == 0)
+    }
+
+    /// The same for a defect that makes the operation fail.
+    fn fails(&mut self, defect: Defect) -> bool {
+        let fails = self.is_affected(defect);
         self.failures += u64::from(fails);
         fails
     }

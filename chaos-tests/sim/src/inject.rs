@@ -15,7 +15,7 @@ use turmoil::Sim;
 
 use crate::cluster::{COORDINATORS, OTHERS, PROBES, SERVERS, SHARDS};
 use crate::crash::{Crash, Party, PlannedMove};
-use crate::disk::{Defect, ServerDisk};
+use crate::disk::Defect;
 use crate::faults::{self, Kind};
 use crate::invariants::replicas;
 use crate::monitor::Observations;
@@ -425,8 +425,12 @@ impl Injector {
             Action::Reset(a, b) => net::reset(sim.lookup(a), sim.lookup(b)),
             Action::Latency(max) => sim.set_max_message_latency(max),
             Action::SetClock(host, by_ms) => system::set_wall_clock(host, by_ms),
-            Action::BreakDisk(host, defect) => self.with_disk(host, |disk| disk.add_defect(defect)),
-            Action::RepairDisk(host, defect) => self.with_disk(host, |disk| disk.repair(defect)),
+            Action::BreakDisk(host, defect) => {
+                self.shared.with_disk(host, |disk| disk.add_defect(defect))
+            }
+            Action::RepairDisk(host, defect) => {
+                self.shared.with_disk(host, |disk| disk.repair(defect))
+            }
             Action::KillSuccessor { shard, after, until, once } => {
                 let observed = self.shared.observed.borrow();
                 let route = observed.job.as_ref().and_then(|job| job.shards.get(shard));
@@ -477,13 +481,6 @@ impl Injector {
         );
         if seen_by_servers {
             self.last_disruption = now;
-        }
-    }
-
-    /// Calls `change` with the disk of the latest process of `host`.
-    fn with_disk(&self, host: Host, change: impl FnOnce(&ServerDisk)) {
-        if let Some(disk) = self.shared.disks.borrow().iter().rfind(|disk| disk.host == host) {
-            change(disk);
         }
     }
 

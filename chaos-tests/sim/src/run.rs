@@ -241,6 +241,9 @@ fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil
             shared.phase.set(next);
             phase_start = now;
         }
+        for host in SERVERS {
+            shared.with_disk(host, |disk| disk.vary_delay(phase == Phase::Faults));
+        }
         if tick % CHECK_TICKS == 0 {
             epochs::check_serving(&mut serving, shared);
             coordinators::check(shared);

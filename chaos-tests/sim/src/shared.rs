@@ -134,6 +134,13 @@ impl Shared {
         self.violations.borrow_mut().push(format!("{invariant}: {details}"));
     }
 
+    /// Calls `change` with the disk of the latest process of `host`, if that has one.
+    pub(crate) fn with_disk(&self, host: &str, change: impl FnOnce(&ServerDisk)) {
+        if let Some(disk) = self.disks.borrow().iter().rfind(|disk| disk.host == host) {
+            change(disk);
+        }
+    }
+
     pub(crate) async fn wait_for(&self, phase: Phase) {
         while self.phase.get() < phase {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
