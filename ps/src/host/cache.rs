@@ -163,8 +163,9 @@ pub(crate) async fn run(server: Arc<ServerState>) {
 pub(crate) async fn finish_rewrite(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     while hosted.shard.lock().state().is_rewriting() {
         let hosted = Arc::clone(hosted);
+        let owner = Arc::clone(server);
         let step = move |server: &ServerState| {
-            server.with(&hosted, |shard| shard.state_mut().continue_rewrite());
+            owner.with(&hosted, |shard| shard.state_mut().continue_rewrite());
             server.reclaim(server.reserve());
             true
         };
