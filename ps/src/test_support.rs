@@ -41,13 +41,14 @@ pub(crate) fn serving_on(
 ) -> (Arc<ServerState>, Current) {
     let mut config = Config::default();
     change(&mut config);
+    let memory = Memory::new(config.memory_limit, 1).expect("the OS reports resident memory");
     let metrics = ServerMetrics::new(&Registry::new());
     let process = Process {
         pacer: Pacer::new(config.transfer_bytes_per_s, metrics.clone()),
         config,
         coordinators: Coordinators::new(vec!["127.0.0.1:1".into()]).expect("an address"),
         metrics,
-        memory: Memory::unlimited(),
+        memory,
         disk,
         threads: THREADS.clone(),
         shutdown: Shutdown::new(),

@@ -83,7 +83,7 @@ impl Memory {
         Ok(memory)
     }
 
-    #[cfg(any(test, fuzzing))]
+    #[cfg(test)]
     pub(crate) fn unlimited() -> Self {
         Memory::new(0, 1).expect("cannot fail without a limit")
     }

@@ -243,7 +243,7 @@ mod tests {
     use super::*;
     use crate::host::checkpoint::loads::{LOADS_MAX, Loads};
     use crate::shard::tests::fixture::{cluster, counting, push, route, ticket, view};
-    use crate::test_support::serving;
+    use crate::test_support::{serving, serving_with};
 
     #[tokio::test]
     async fn stalled_load_releases_its_permit() {
@@ -259,8 +259,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn out_of_memory_fails_load_without_reporting_corruption() {
+    #[tokio::test]
+    async fn out_of_memory_fails_load_without_reporting_corruption() {
         let [mut shard] = cluster();
         ticket(push(&mut shard, counting(1, &[5])));
         let snapshot = shard.open_snapshot(Lsn::ZERO).expect("the shard is serving");
@@ -270,15 +270,15 @@ mod tests {
             chunks.push(shard.read_snapshot(snapshot, 1 << 20).expect("the snapshot is open"));
         }
         let file = ShardFile::new(owner, &chunks).expect("the chunks are valid");
-        let loaded = |memory: &Memory| {
+        let loaded = |server: &ServerState| {
             let reader = ShardReader::from_bytes("f", file.content.clone()).expect("a file");
-            fill(Loader::new(shard.state().identity()), reader, memory)
+            fill(Loader::new(shard.state().identity()), reader, server)
         };
-        let limited = |limit| Memory::new(limit, 1).expect("the OS reports resident memory");
+        let limited = |limit| serving_with(|config| config.memory_limit = limit).0;
         // Simulate a transient peak, as while reading files or after a job hit the limit.
         let at_a_peak = limited(1 << 40);
-        at_a_peak.sample(1 << 41);
-        assert!(at_a_peak.is_full());
+        at_a_peak.process.memory.sample(1 << 41);
+        assert!(at_a_peak.process.memory.is_full());
         assert_eq!(loaded(&at_a_peak).expect("the shard fits in memory").at(), shard.last());
         let rejected =
             loaded(&limited(1)).expect_err("the limit is one byte").context("load a file");
