@@ -62,7 +62,8 @@ class Run:
 
     def cool(self):
         """Waits until most rows are on disk, so that the next action meets them there."""
-        self.job.refresh()
+        if self.model is not None:
+            self.job.refresh()
         if self.has_disk:
             rows = len(self.job.table("t").to_numpy()[0]) * self.cluster.describe()["replicas"]
             wait_until(lambda: self.cluster.metric("cold_rows") > rows / 2, 30)
@@ -320,6 +321,7 @@ def in_workers(run, count, work, **options):
     with ThreadPoolExecutor(count) as pool:
         list(pool.map(worker, range(count)))
     run.job = run.cluster.job(run.location)
+    run.model = None
 
 
 @pytest.mark.full

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use downpour_core::hash::salt;
 use downpour_core::model::tensor_bytes::floats;
 use downpour_core::routing::shard_of;
@@ -123,7 +124,8 @@ impl<'a> Session<'a> {
         let keys = keys_of(shard);
         let rows = v1::RowGradients {
             keys: keys.iter().flat_map(|key| key.to_le_bytes()).collect(),
-            gradients: keys.iter().flat_map(|&key| (key as f32).to_le_bytes()).collect(),
+            gradients: Bytes::from_iter(keys.iter().flat_map(|&key| (key as f32).to_le_bytes()))
+                .into(),
         };
         let body = Some(v1::update::Body::Rows(rows));
         let updates = vec![v1::Update { variable: 1, body, ..Default::default() }];
