@@ -65,7 +65,7 @@ fn cold_rows_get_another_rule_in_steps() {
     let geometry = Geometry { segment_bytes: 256, block_bytes: 16 };
     let disk = Disk::new(Arc::new(MemoryDevice::default()), geometry, 1 << 20);
     primary.state_mut().spill(&disk, 1.0);
-    let view = with_optimizer(&primary.view, EMBEDDING, rule(OptimizerKind::Adam));
+    let view = with_optimizer(&primary.view, EMBEDDING, rule(OptimizerKind::Adagrad));
     primary.on_view(view);
     let refused = NotServed::Retry(RetryReason::NotReady);
     assert_eq!(primary.read(primary.epoch(), Contact::Leased).err(), Some(refused));

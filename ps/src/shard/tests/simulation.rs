@@ -721,7 +721,7 @@ impl Simulation {
         self.coverage.state_changes += 1;
         // LSNs are never reused, so each has one digest. Checking one in eight is enough and much
         // faster.
-        if !mix64(shard.last().0).is_multiple_of(8) {
+        if !mix64(shard.last().0).is_multiple_of(8) || shard.state().is_rewriting() {
             return;
         }
         let digest = *self.digests.entry(shard.last()).or_insert_with(|| shard.state().digest());

@@ -48,7 +48,7 @@ impl Simulation {
                 Fetch::read_all(fetches);
                 fetches.drain(..).for_each(|fetch| state.install(fetch));
             }
-            _ => {}
+            _ => state.continue_rewrite(),
         }
         assert_eq!(state.damage(), None, "seed {}", self.seed);
     }
