@@ -40,7 +40,7 @@ def test_every_worker_gets_the_share_of_the_whole_job(tmp_path):
         dropped = len(IDS) - stored_rows(cluster)
         assert rejected["dropped_updates"] == dropped > 0
         assert rejected["share"] == dropped / (10 + len(IDS))
-        assert "--disk" in rejected["remedy"]
+        assert "a disk for rows" in rejected["remedy"]
         assert sum(rejected["remedy"] in warning for warning in job.warnings) == 1
         cluster.leave()
 

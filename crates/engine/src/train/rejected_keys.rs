@@ -12,7 +12,7 @@ use crate::Result;
 
 /// How long a loop that has ended waits for the counts. A failover takes much less.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const REMEDY: &str = "give the servers more memory or a disk (`--disk`), add servers, or limit the \
+const REMEDY: &str = "give the servers more memory or a disk for rows, add servers, or limit the \
                       tables with a budget (`max_bytes`) or admission (`admit_after`)";
 
 /// What a job has lost because its servers had no memory for new keys. It covers all workers, loops
