@@ -441,7 +441,8 @@ def wait_for(condition, programs):
 
 
 def check_rows(cluster, job, sample, expected, rows):
-    found = digest(job.table(name).read(ids) for name, ids in sample.items() if name != "click")
+    hashed = {name: downpour.hash_ids(name, ids) for name, ids in sample.items() if name != "click"}
+    found = digest(job.table(name).read(keys) for name, keys in hashed.items())
     if expected not in (None, found) or cluster.rows() != rows:
         sys.exit("the job's rows have changed")
     return found

@@ -222,7 +222,7 @@ def test_exports_keep_the_bits(tmp_path):
         run.job.save()
         run_psctl("export", JOB, "--from", run.location, "--to", paths[1])
         for path in paths:
-            scores = downpour.load(path).predict({"key": IDS})
+            [scores] = downpour.load(path).predict({"key": IDS}).values()
             run.shown.append((f"{path.name} scores", np.ascontiguousarray(scores)))
 
     compare(tmp_path, scenario)
