@@ -64,22 +64,23 @@ def test_checkpoints_and_reshards_keep_the_counts(tmp_path):
         job.save()
     with Cluster(tmp_path) as cluster:
         job = cluster.job(location, shards=None)
-        for shards in (5, 2):
-            assert fit(job, IDS)["rejected_keys"] == rejected
-            cluster.psctl("job", "reshard", JOB, shards)
         assert fit(job, IDS)["rejected_keys"] == rejected
+        dropped = rejected["dropped_updates"]
+        for epochs, shards in [(2, 5), (3, 2)]:
+            cluster.psctl("job", "reshard", JOB, shards)
+            share = dropped / (epochs * len(IDS))
+            assert fit(job, IDS)["rejected_keys"] == rejected | {"share": share}
 
 
 @pytest.mark.full
-def test_psctl_run_ends_with_the_rejected_keys():
-    command = [PROGRAMS / "psctl", "run", "--server-memory=128MiB", "-o", "json"]
+def test_a_worker_of_psctl_run_reports_the_rejected_keys():
+    command = [PROGRAMS / "psctl", "run", "--server-memory=128MiB"]
     done = subprocess.run(
         [*command, "--", sys.executable, __file__], capture_output=True, text=True
     )
     assert done.returncode == 0, done.stderr
-    of_worker, of_run = map(json.loads, done.stdout.splitlines()[-2:])
-    assert of_run == {"rejected_keys": {JOB: of_worker}}
-    assert f'warning: job "{JOB}": the servers have rejected new keys' in done.stderr
+    assert json.loads(done.stdout)["dropped_updates"] > 0
+    assert "the servers have rejected new keys" in done.stderr
 
 
 if __name__ == "__main__":

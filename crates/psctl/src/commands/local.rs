@@ -24,7 +24,6 @@ pub(super) mod final_save;
 pub(super) mod limits;
 mod metrics;
 pub(super) mod program;
-pub(super) mod rejected_keys;
 mod report;
 
 use final_save::FinalSave;
@@ -165,7 +164,7 @@ pub(crate) fn run(args: Args, format: Format) -> anyhow::Result<()> {
         .and_then(|cost| match program.kind {
             Kind::Train => Report::new(&args, &cluster, &cost, started.elapsed())?.print(format),
             Kind::Evaluate => report::print_evaluation(&cluster, format),
-            Kind::User => rejected_keys::report(&cluster, format),
+            Kind::User => Ok(()),
         }),
         None => idle(&mut cluster, &mut control, &interrupt, format),
     };

@@ -16,7 +16,7 @@ use downpour_proto::transport::tls;
 use super::local::final_save::FinalSave;
 use super::local::limits::{self, LimitArgs};
 use super::local::program::{Placement, Program, restart};
-use super::local::{POLL_INTERVAL, STOP_TIMEOUT, display, rejected_keys};
+use super::local::{POLL_INTERVAL, STOP_TIMEOUT, display};
 use crate::cli::Exit;
 use crate::output::Format;
 
@@ -286,10 +286,6 @@ impl Node<'_> {
         while !interrupt.is_set() {
             supervise(cluster)?;
             std::thread::sleep(POLL_INTERVAL);
-        }
-        // The other nodes keep their servers until this one is ready to stop its own.
-        if placement.node == 0 && rendezvous.outcome().is_some_and(|outcome| outcome.status == 0) {
-            rejected_keys::report(cluster, format)?;
         }
         Ok(())
     }
