@@ -3,7 +3,7 @@
 //!
 //! A background task keeps a *reserve* of memory free. A request that needs more than is free
 //! spills rows itself, on a blocking thread. Both look only at the memory that the process holds: a
-//! freed slab counts once its whole chunk is free, so fragmentation cannot break the limit.
+//! freed slab counts once it is back with the OS, so fragmentation cannot break the limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,6 +22,7 @@ use crate::shard::state::ShardState;
 use crate::storage::cold::USES_MAX;
 use crate::storage::disk::{Disk, Fetch, Write};
 use crate::storage::memory::HEADROOM_DIVISOR;
+use crate::storage::pool;
 
 /// Interval between passes of the background task, unless a request wakes it.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -338,6 +339,7 @@ impl ServerState {
         let mut share = first_share;
         let mut empty_turns = 0;
         for _ in 0..ROUNDS_MAX {
+            pool::trim();
             let mut is_done = true;
             let mut has_spilled = false;
             for source in sources.iter_mut() {

@@ -142,10 +142,27 @@ impl Drop for Page {
 }
 
 static HEAP_BYTES: AtomicU64 = AtomicU64::new(0);
+/// The size of the slots that are [`Slot::Released`].
+static RELEASED_BYTES: AtomicU64 = AtomicU64::new(0);
+/// Free slots are released once they take `1 / TRIM_DIVISOR` of the memory of their class.
+const TRIM_DIVISOR: usize = 16;
 
 /// Returns the memory of all chunks and of the slabs on the heap, in bytes.
 pub(crate) fn total_bytes() -> u64 {
-    mapped_bytes() + HEAP_BYTES.load(Ordering::Relaxed)
+    let chunks = mapped_bytes().saturating_sub(RELEASED_BYTES.load(Ordering::Relaxed));
+    chunks + HEAP_BYTES.load(Ordering::Relaxed)
+}
+
+/// Returns the free slots of partly used chunks to the OS, if there are many. Those chunks lose
+/// their huge pages.
+///
+/// A spill frees slabs of all tables, and leaves a few in every chunk.
+pub(crate) fn trim() {
+    for class in (0..CLASS_BYTES.len()).map(SizeClass) {
+        if class.bytes().is_multiple_of(rustix::param::page_size()) {
+            class.pool().lock().trim(class);
+        }
+    }
 }
 
 impl Drop for Slab {
@@ -245,8 +262,18 @@ struct Pool {
 
 struct Chunk {
     memory: ChunkMemory,
-    taken: Vec<bool>,
+    slots: Vec<Slot>,
+    /// The numbers of taken and of released slots.
     count: usize,
+    released: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Slot {
+    Taken,
+    Free,
+    /// Free, and without memory until it is written again.
+    Released,
 }
 
 enum ChunkMemory {
@@ -260,7 +287,28 @@ impl Chunk {
             PAGE_BYTES => ChunkMemory::Page(Slab::new(PAGE_BYTES)),
             _ => ChunkMemory::Mapping(spare_chunk()),
         };
-        Chunk { memory, taken: vec![false; class.chunk_bytes() / class.bytes()], count: 0 }
+        let slots = vec![Slot::Free; class.chunk_bytes() / class.bytes()];
+        Chunk { memory, slots, count: 0, released: 0 }
+    }
+
+    fn free_slots(&self) -> usize {
+        self.slots.len() - self.count - self.released
+    }
+
+    fn release_free_slots(&mut self, class: SizeClass) {
+        let ChunkMemory::Mapping(mapping) = &self.memory else { return };
+        let mut offset = 0;
+        for slots in self.slots.chunk_by_mut(|slot, next| slot == next) {
+            let bytes = slots.len() * class.bytes();
+            if slots[0] == Slot::Free {
+                // SAFETY: no slab owns these slots, and their size is a multiple of the page size.
+                unsafe { mapping.release(offset, bytes) };
+                slots.fill(Slot::Released);
+                self.released += slots.len();
+                RELEASED_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
+            }
+            offset += bytes;
+        }
     }
 
     fn start(&self) -> NonNull<u8> {
@@ -287,11 +335,14 @@ impl Pool {
             address
         });
         let chunk = self.chunks.get_mut(&address).expect("a vacant chunk exists");
-        let slot =
-            chunk.taken.iter().position(|taken| !taken).expect("a vacant chunk has a free slot");
-        chunk.taken[slot] = true;
+        let slot = chunk.slots.iter().position(|&slot| slot != Slot::Taken);
+        let slot = slot.expect("a vacant chunk has a free slot");
+        if std::mem::replace(&mut chunk.slots[slot], Slot::Taken) == Slot::Released {
+            chunk.released -= 1;
+            RELEASED_BYTES.fetch_sub(class.bytes() as u64, Ordering::Relaxed);
+        }
         chunk.count += 1;
-        if chunk.count == chunk.taken.len() {
+        if chunk.count == chunk.slots.len() {
             self.vacant.remove(&address);
         }
         // SAFETY: the slot ends inside the chunk.
@@ -302,14 +353,27 @@ impl Pool {
         let at = start.addr().get();
         let address = at & !(class.chunk_bytes() - 1);
         let chunk = self.chunks.get_mut(&address).expect("a slab lies in a chunk of its pool");
-        let was_taken = std::mem::take(&mut chunk.taken[(at - address) / class.bytes()]);
-        debug_assert!(was_taken, "a slab is freed only once");
+        let old = std::mem::replace(&mut chunk.slots[(at - address) / class.bytes()], Slot::Free);
+        debug_assert_eq!(old, Slot::Taken, "a slab is freed only once");
         chunk.count -= 1;
         if chunk.count == 0 {
+            RELEASED_BYTES.fetch_sub((chunk.released * class.bytes()) as u64, Ordering::Relaxed);
             self.chunks.remove(&address);
             self.vacant.remove(&address);
         } else {
             self.vacant.insert(address);
+        }
+    }
+
+    fn trim(&mut self, class: SizeClass) {
+        let free: usize = self.vacant.iter().map(|address| self.chunks[address].free_slots()).sum();
+        // New slabs soon fill one chunk's worth.
+        let kept_chunks = 1 + self.chunks.len() / TRIM_DIVISOR;
+        if free * class.bytes() > kept_chunks * class.chunk_bytes() {
+            for address in &self.vacant {
+                let chunk = self.chunks.get_mut(address).expect("a vacant chunk exists");
+                chunk.release_free_slots(class);
+            }
         }
     }
 }
@@ -317,6 +381,29 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(not(miri))]
+    fn trimming_releases_only_free_slots() {
+        let class = SizeClass::for_size(LARGE_BYTES).expect("a class");
+        let mut pool = Pool::new();
+        let slabs = Vec::from_iter((0..32).map(|_| pool.allocate(class)));
+        let (kept, freed): (Vec<_>, Vec<_>) = slabs.chunks(2).map(|two| (two[0], two[1])).unzip();
+        // SAFETY: this test owns the slots.
+        slabs.iter().for_each(|slab| unsafe { slab.write_bytes(7, LARGE_BYTES) });
+        freed.iter().for_each(|&slab| pool.free(class, slab));
+        pool.trim(class);
+        assert_eq!(pool.chunks.values().map(|chunk| chunk.released).sum::<usize>(), freed.len());
+        let reused = pool.allocate(class);
+        assert!(freed.contains(&reused));
+        pool.free(class, reused);
+        for slab in kept {
+            // SAFETY: both ends are in a slot that this test owns.
+            assert_eq!(unsafe { [slab.read(), slab.add(LARGE_BYTES - 1).read()] }, [7, 7]);
+            pool.free(class, slab);
+        }
+        assert!(pool.chunks.is_empty());
+    }
 
     #[test]
     fn slabs_do_not_overlap_and_keep_their_contents() {

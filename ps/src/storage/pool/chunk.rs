@@ -170,6 +170,16 @@ impl Mapping {
         self.start
     }
 
+    /// Returns the memory of a range to the OS. Its content is arbitrary afterward.
+    ///
+    /// # Safety
+    /// The range must consist of whole pages of the mapping, and must not be in use.
+    pub(super) unsafe fn release(&self, offset: usize, bytes: usize) {
+        sys::make_small(self.start.addr().get());
+        // SAFETY: guaranteed by the caller.
+        unsafe { sys::release(self.start.add(offset), bytes) };
+    }
+
     pub(super) fn into_start(self) -> NonNull<u8> {
         std::mem::ManuallyDrop::new(self).start
     }
@@ -276,17 +286,28 @@ mod sys {
         platform().advise_pages(chunk, CHUNK_BYTES, Pages::Collapsed);
     }
 
+    /// Keeps the kernel from filling the gaps of a chunk to make a huge page of it.
+    pub(super) fn make_small(chunk: usize) {
+        platform().advise_pages(chunk, CHUNK_BYTES, Pages::Small);
+    }
+
+    /// # Safety
+    /// `start` and `bytes` must cover whole pages that are not in use.
+    pub(super) unsafe fn release(start: NonNull<u8>, bytes: usize) {
+        // SAFETY: guaranteed by the caller.
+        unsafe { libc::madvise(start.as_ptr().cast(), bytes, libc::MADV_DONTNEED) };
+    }
+
     /// # Safety
     /// `start` and `bytes` must cover whole chunks of a region, and the memory must no longer be in
     /// use.
     pub(super) unsafe fn unmap(start: NonNull<u8>, bytes: usize) {
-        let start = start.as_ptr().cast();
         // SAFETY: guaranteed by the caller.
         unsafe {
             // Unmapping a hole splits one mapping into two. If the process is at its mapping limit,
             // release the memory but keep the addresses.
-            if munmap(start, bytes).is_err() {
-                libc::madvise(start, bytes, libc::MADV_DONTNEED);
+            if munmap(start.as_ptr().cast(), bytes).is_err() {
+                release(start, bytes);
             }
         }
     }
@@ -301,6 +322,10 @@ mod sys {
     use super::{CHUNK_BYTES, PageSize};
 
     pub(super) fn make_huge(_: usize) {}
+
+    pub(super) fn make_small(_: usize) {}
+
+    pub(super) unsafe fn release(_: NonNull<u8>, _: usize) {}
 
     fn layout(bytes: usize) -> Layout {
         Layout::from_size_align(bytes, CHUNK_BYTES).expect("chunks are a valid layout")
