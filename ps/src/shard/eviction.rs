@@ -147,14 +147,19 @@ impl Shard {
         // An item set shrinks with its embeddings.
         let trained = self.state.tables().filter(|(_, table)| table.is_trainable());
         let sizes = trained.map(|(id, table)| (table.evictable_bytes() * shards, id));
-        let largest = sizes.max().filter(|_| matches!(self.role, Role::Primary(_)));
+        let largest = sizes.max().filter(|_| self.may_lend());
         largest.filter(|(bytes, _)| *bytes > shortage.table_bytes * LENDER_FACTOR)
+    }
+
+    /// An eviction would finish a rewrite under the lock, and choose among the hot rows only.
+    fn may_lend(&self) -> bool {
+        matches!(self.role, Role::Primary(_)) && !self.state.is_rewriting()
     }
 
     /// Evicts rows of about `bytes` bytes for another table. Returns the bytes that were freed.
     pub(crate) fn lend(&mut self, variable: VariableId, bytes: u64) -> u64 {
-        let is_serving = matches!(self.role, Role::Primary(_));
-        let Some((table, _)) = self.state.table_mut(variable).filter(|_| is_serving) else {
+        let may_lend = self.may_lend();
+        let Some((table, _)) = self.state.table_mut(variable).filter(|_| may_lend) else {
             return 0;
         };
         let bytes = bytes.min(table.evictable_bytes() / LOAN_DIVISOR);
