@@ -159,7 +159,7 @@ pub(crate) async fn run(server: Arc<ServerState>) {
     }
 }
 
-/// Rewrites the cold rows of a shard whose tables have new settings. The shard's lock is free
+/// Rewrites the rows of a shard whose tables have new settings. The shard's lock is free
 /// between the steps, so that heartbeats go on.
 pub(crate) async fn finish_rewrite(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
     while hosted.shard.lock().state().is_rewriting() {

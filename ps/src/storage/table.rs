@@ -150,7 +150,8 @@ impl Table {
     /// Returns the memory used by the rows, their index and the admission counters, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         let cold = self.cold.as_ref().map_or(0, |cold| cold.bytes());
-        (self.arena.bytes() + cold + self.index.bytes() + self.lifecycle.bytes()) as u64
+        let old = self.rewrite.as_ref().map_or(0, |rewrite| rewrite.bytes());
+        (self.arena.bytes() + cold + old + self.index.bytes() + self.lifecycle.bytes()) as u64
     }
 
     /// Returns the size of the rows in a snapshot, in bytes.

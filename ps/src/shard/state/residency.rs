@@ -40,7 +40,7 @@ impl ShardState {
         self.damage.get()
     }
 
-    /// Returns true if a table lacks cold rows that are still to get its new settings. Until then,
+    /// Returns true if a table lacks rows that are still to get its new settings. Until then,
     /// rows must not be read or counted. Records and snapshots finish the rewrite by themselves.
     #[inline]
     #[must_use]

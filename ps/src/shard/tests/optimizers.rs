@@ -64,7 +64,11 @@ fn cold_rows_get_another_rule_in_steps() {
     train(&mut primary, 1, &keys, -3.0);
     let geometry = Geometry { segment_bytes: 256, block_bytes: 16 };
     let disk = Disk::new(Arc::new(MemoryDevice::default()), geometry, 1 << 20);
-    primary.state_mut().spill(&disk, 1.0);
+    // One spill ends when the disk's queue is full.
+    for _ in 0..2 {
+        primary.state_mut().spill(&disk, 1.0);
+        disk.flush().expect("memory does not fail");
+    }
     let view = with_optimizer(&primary.view, EMBEDDING, rule(OptimizerKind::Adagrad));
     primary.on_view(view);
     let refused = NotServed::Retry(RetryReason::NotReady);

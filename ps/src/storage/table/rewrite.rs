@@ -1,8 +1,8 @@
 //! Gives all rows of a table another layout or new optimizer state
 //! (docs/internals/protocol.md 13.8).
 //!
-//! Hot rows are rewritten at once. Cold ones take as long as the disk needs to read and write them,
-//! so they follow in steps, and the table lacks them until then.
+//! A table without a disk is rewritten at once. Another one may need the disk for any row, so its
+//! rows follow in steps, and the table lacks them until then.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::storage::RowLayout;
 
 use super::Table;
-use crate::storage::arena::{HEADER_WORDS, key_of, stamp_of};
+use crate::storage::arena::{Arena, HEADER_WORDS, key_of, stamp_of};
 use crate::storage::cold::Pins;
 use crate::storage::disk::{Damage, Disk};
 use crate::storage::snapshot::RowSnapshots;
 
-/// The size of the segments that one step reads.
+/// The size of the rows or segments that one step takes.
 const STEP_BYTES: usize = 1 << 20;
 
 /// How an old row becomes a new one.
@@ -28,38 +28,43 @@ pub(super) struct Conversion {
     pub(super) lsn: Lsn,
 }
 
-/// The cold rows that still have the old form.
+/// The rows that still have the old form.
 #[derive(Debug)]
 pub(super) struct Rewrite {
     conversion: Conversion,
     disk: Arc<Disk>,
     damage: Damage,
-    rows: Pins,
+    hot: Arena,
+    cold: Pins,
+    /// The number of new rows that fit into the memory of the old hot ones.
+    hot_rows_max: usize,
+}
+
+impl Rewrite {
+    /// Returns the memory of the old rows, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.hot.bytes()
+    }
 }
 
 impl Table {
-    /// Rewrites the hot rows for the current settings, and sets the cold ones aside.
+    /// Rewrites the rows for the current settings, or sets them aside if the table has a disk.
     pub(super) fn start_rewrite(&mut self, conversion: Conversion) {
         // The snapshots would keep the old segments until all new ones are written.
         self.snapshots = RowSnapshots::default();
         let (hot, cold) = self.take_rows();
-        let rewrite = cold.map(|cold| Rewrite {
+        let Some(cold) = cold else {
+            let mut values = Vec::new();
+            return hot.drain(|old| _ = self.add_converted(old, conversion, &mut values));
+        };
+        self.rewrite = Some(Box::new(Rewrite {
             conversion,
             disk: Arc::clone(&cold.disk),
             damage: cold.damage.clone(),
-            rows: cold.pin(|_| true),
-        });
-        // Larger rows get no more memory than they had, if a disk can take the others.
-        let kept_rows = hot.len() * hot.row_bytes() / self.arena.row_bytes();
-        let mut values = Vec::new();
-        let mut leaving = Vec::new();
-        hot.drain(|old| {
-            let row = self.add_converted(old, conversion, &mut values);
-            if let Some(rewrite) = rewrite.as_ref().filter(|_| self.arena.len() > kept_rows) {
-                self.send_to_disk(row, &mut leaving, (&rewrite.disk, &rewrite.damage));
-            }
-        });
-        self.rewrite = rewrite.filter(|rewrite| !rewrite.rows.is_empty()).map(Box::new);
+            hot_rows_max: hot.len() * hot.row_bytes() / self.arena.row_bytes(),
+            hot,
+            cold: cold.pin(|_| true),
+        }));
     }
 
     /// Returns true if the table lacks some of its rows until [`Table::continue_rewrite`] is done.
@@ -67,19 +72,32 @@ impl Table {
         self.rewrite.is_some()
     }
 
-    /// Rewrites the next cold rows, which waits for the disk.
+    /// Rewrites the next rows, which waits for the disk.
     pub(crate) fn continue_rewrite(&mut self) {
         let Some(mut rewrite) = self.rewrite.take() else { return };
-        let Rewrite { conversion, disk, damage, rows } = &mut *rewrite;
+        let Rewrite { conversion, disk, damage, hot, cold, hot_rows_max } = &mut *rewrite;
         let mut values = Vec::new();
         let mut leaving = Vec::new();
-        let mut add = |old: &[u32]| {
+        // Once a row leaves, so do all later ones of this step, which keeps `leaving` at the end.
+        let mut is_leaving = false;
+        let mut add = |old: &[u32], was_cold: bool| {
             let row = self.add_converted(old, *conversion, &mut values);
-            self.send_to_disk(row, &mut leaving, (disk, damage));
+            is_leaving |= was_cold || self.arena.len() > *hot_rows_max;
+            if is_leaving {
+                self.send_to_disk(row, &mut leaving, (disk, damage));
+            }
         };
-        rows.load(STEP_BYTES);
-        while rows.pop(&mut add) {}
-        self.rewrite = Some(rewrite).filter(|rewrite| !rewrite.rows.is_empty());
+        for _ in 0..hot.len().min(STEP_BYTES.div_ceil(hot.row_bytes())) {
+            let last = hot.end() - 1;
+            add(hot.words(last), false);
+            hot.swap_remove(last);
+        }
+        if hot.len() == 0 {
+            cold.load(STEP_BYTES);
+            while cold.pop(|old| add(old, true)) {}
+        }
+        let is_done = hot.len() == 0 && cold.is_empty();
+        self.rewrite = (!is_done).then_some(rewrite);
     }
 
     pub(super) fn finish_rewrite(&mut self) {
