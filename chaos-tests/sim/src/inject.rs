@@ -426,10 +426,10 @@ impl Injector {
             Action::Latency(max) => sim.set_max_message_latency(max),
             Action::SetClock(host, by_ms) => system::set_wall_clock(host, by_ms),
             Action::BreakDisk(host, defect) => {
-                self.shared.with_disk(host, |disk| disk.add_defect(defect))
+                self.shared.with_disk(host, |disk| disk.add_defect(defect));
             }
             Action::RepairDisk(host, defect) => {
-                self.shared.with_disk(host, |disk| disk.repair(defect))
+                self.shared.with_disk(host, |disk| disk.repair(defect));
             }
             Action::KillSuccessor { shard, after, until, once } => {
                 let observed = self.shared.observed.borrow();
