@@ -286,12 +286,6 @@ impl ServerState {
         self.free_memory() < self.reserve() || self.process.config.disk_cache_bytes > 0
     }
 
-    fn sorted_replicas(&self) -> Vec<Arc<Hosted>> {
-        let mut all = self.all();
-        all.sort_by_key(|hosted| hosted.key);
-        all
-    }
-
     fn sources(&self) -> Vec<Source<'_>> {
         let all = self.sorted_replicas();
         let new = self.new_shards.keys().into_iter().map(|key| Source::New(&self.new_shards, key));

@@ -21,8 +21,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Runs until the incarnation ends.
 pub(crate) async fn run(server: Arc<ServerState>) {
     loop {
-        let mut all = server.all();
-        all.sort_by_key(|hosted| hosted.key);
+        let all = server.sorted_replicas();
         let mut is_idle = true;
         // Shards take turns, so that a large table does not delay the time marks of the others.
         for hosted in all {

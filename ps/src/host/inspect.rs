@@ -74,8 +74,7 @@ pub(crate) fn register(name: &str, current: &Current) {
 fn each(mut visit: impl FnMut(&ServerState, &crate::host::hosted::Hosted)) {
     for server in SERVERS.lock().values() {
         let Some(host) = server.upgrade().and_then(|current| current.load_full()) else { continue };
-        let mut all = host.all();
-        all.sort_by_key(|hosted| hosted.key);
+        let all = host.sorted_replicas();
         all.iter().for_each(|hosted| visit(&host, hosted));
     }
 }

@@ -168,6 +168,13 @@ impl ServerState {
         self.shards.is_empty()
     }
 
+    /// Returns all replicas in the order of their keys, which a simulation can reproduce.
+    pub(crate) fn sorted_replicas(&self) -> Vec<Arc<Hosted>> {
+        let mut all = self.all();
+        all.sort_by_key(|hosted| hosted.key);
+        all
+    }
+
     pub(crate) fn replica_count(&self) -> usize {
         self.shards.len()
     }
