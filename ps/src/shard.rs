@@ -616,6 +616,14 @@ impl Shard {
         }
     }
 
+    /// Takes one step of a [rewrite](ShardState::is_rewriting), which waits for the disk.
+    pub fn continue_rewrite(&mut self) {
+        if self.state.is_rewriting() {
+            self.state.continue_rewrite();
+            self.decide();
+        }
+    }
+
     /// Opens a snapshot at the last record, covering everything newer than `newer_than` (the entire
     /// shard for [`Lsn::ZERO`]). Returns `None` unless this replica is serving.
     pub fn open_snapshot(&mut self, newer_than: Lsn) -> Option<SnapshotId> {
@@ -718,6 +726,7 @@ impl Shard {
     fn append(&mut self, body: Body) -> Lsn {
         let previous = self.last();
         let record = Arc::new(Record { lsn: previous.next_in(self.epoch), previous, body });
+        debug_assert!(!(record.needs_rows() && self.state.is_rewriting()), "{record:?}");
         let min_clock = self.state.clock_table().min_clock();
         let applied = self.state.apply_own(&record).expect("a primary can apply its own records");
         self.effects.skipped_elements += applied.skipped_elements;

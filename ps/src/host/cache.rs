@@ -18,6 +18,7 @@ use tracing::{info, warn};
 use crate::host::checkpoint::reshard::NewShards;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
+use crate::shard::Shard;
 use crate::shard::state::ShardState;
 use crate::storage::cold::USES_MAX;
 use crate::storage::disk::{Disk, Fetch, Write};
@@ -154,19 +155,30 @@ pub(crate) async fn run(server: Arc<ServerState>) {
             sleep(EXHAUSTED_PAUSE).await;
         }
         for hosted in server.sorted_replicas() {
-            finish_rewrite(&server, &hosted).await;
+            rewrite(&server, &hosted).await;
         }
     }
 }
 
-/// Rewrites the rows of a shard whose tables have new settings. The shard's lock is free
-/// between the steps, so that heartbeats go on.
+/// Waits until a shard's rows have their tables' new settings.
 pub(crate) async fn finish_rewrite(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
-    while hosted.shard.lock().state().is_rewriting() {
+    loop {
+        rewrite(server, hosted).await;
+        if !hosted.shard.lock().state().is_rewriting() {
+            return;
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Rewrites a shard's rows as far as they find a place. The shard's lock is free between the steps,
+/// so that heartbeats go on.
+async fn rewrite(server: &Arc<ServerState>, hosted: &Arc<Hosted>) {
+    while server.can_continue_rewrite(hosted) {
         let hosted = Arc::clone(hosted);
         let owner = Arc::clone(server);
         let step = move |server: &ServerState| {
-            owner.with(&hosted, |shard| shard.state_mut().continue_rewrite());
+            owner.with(&hosted, Shard::continue_rewrite);
             server.reclaim(server.reserve());
             true
         };
@@ -235,6 +247,12 @@ impl ServerState {
         self.cache.is_stuck()
             && self.process.memory.is_full()
             && self.process.disk.as_ref().is_some_and(is_full)
+    }
+
+    /// Returns true if a shard has rows to rewrite, and the server has a place for them.
+    pub(crate) fn can_continue_rewrite(&self, hosted: &Hosted) -> bool {
+        let is_rewriting = hosted.shard.lock().state().is_rewriting();
+        is_rewriting && !self.is_out_of_space()
     }
 
     /// Returns true if a shard that is being loaded must call [`ServerState::spill_loading`].

@@ -129,13 +129,6 @@ pub(crate) async fn make_room_for(server: &Arc<ServerState>, key: ShardKey, reco
     }
 }
 
-/// Returns true if applying `records` would hold the shard's lock until a rewrite has ended.
-pub(crate) fn awaits_rewrite(server: &ServerState, key: ShardKey, records: &[Record]) -> bool {
-    server.cache.has_spilled()
-        && records.iter().any(Record::needs_rows)
-        && server.hosted(key).is_some_and(|hosted| hosted.shard.lock().state().is_rewriting())
-}
-
 /// Starts to fetch the rows that a primary has hinted at, unless too many hints are pending.
 pub(crate) fn follow_hints(server: &Arc<ServerState>, hints: Vec<v1::ColdRows>) {
     if hints.is_empty() || !server.cache.has_spilled() {

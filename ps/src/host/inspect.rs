@@ -147,7 +147,9 @@ pub fn replicas() -> Vec<Replica> {
     let mut replicas = Vec::new();
     each(|host, hosted| {
         let mut shard = hosted.shard.lock();
-        shard.state_mut().finish_rewrite();
+        while shard.state().is_rewriting() {
+            shard.continue_rewrite();
+        }
         replicas.push(Replica {
             server: host.me,
             job: hosted.key.job,

@@ -187,10 +187,7 @@ pub(crate) async fn apply_records(
     let mut shards = Vec::with_capacity(batches.len());
     let mut throttle = Throttle::start();
     for (key, batch) in batches {
-        let is_ready = |batch: &IncomingBatch| {
-            !out_of_space.contains(&key) && !gate::awaits_rewrite(&server, key, &batch.records)
-        };
-        let batch = batch.filter(is_ready);
+        let batch = batch.filter(|_| !out_of_space.contains(&key));
         if let Some(batch) = &batch {
             gate::make_room_for(&server, key, &batch.records).await;
         }
@@ -264,6 +261,7 @@ pub(crate) fn replicate(
         last_lsn: ack.last.0,
         not_ready: ack.not_ready,
         diverged: ack.diverged,
+        rewriting: false,
     };
     let unknown = Ack { epoch: PrimaryEpoch(0), last: Lsn::ZERO, not_ready: true, diverged: false };
     let Some((hosted, incoming)) = server.hosted(key).zip(incoming) else { return ack(unknown) };
@@ -272,7 +270,8 @@ pub(crate) fn replicate(
     if let Err(problem) = followed {
         warn!(job = %key.job, shard = %key.shard, %source, %problem, "failed to apply records");
     }
-    ack(answer)
+    let rewriting = answer.not_ready && server.can_continue_rewrite(&hosted);
+    v1::ShardAck { rewriting, ..ack(answer) }
 }
 
 fn epoch(epoch: u64) -> Result<PrimaryEpoch, Invalid> {

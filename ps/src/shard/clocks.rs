@@ -95,8 +95,11 @@ impl Shard {
     ) -> AdvanceOutcome {
         // Any mode that the client knows of must be in effect before the client joins.
         // The shard that replaces a sealed one would not know of this report.
-        let ready =
-            view_version <= self.view.version && self.id == CLOCK_SHARD && !self.is_sealed();
+        // A round that the report completes could not end during a rewrite.
+        let ready = view_version <= self.view.version
+            && self.id == CLOCK_SHARD
+            && !self.is_sealed()
+            && !self.state.is_rewriting();
         let may_log = self
             .may_log(epoch, contact)
             .and_then(|()| ready.then_some(()).ok_or(NotServed::Retry(RetryReason::NotReady)));
@@ -252,7 +255,8 @@ impl Shard {
 
     /// Logs the decisions that follow from the clocks: mode changes that are in the view but not
     /// yet in the log, and rounds that are due. They depend only on logged records, so a new
-    /// primary makes the decisions that the old one could not log.
+    /// primary makes the decisions that the old one could not log. A round waits for the end of a
+    /// rewrite.
     pub(super) fn decide(&mut self) {
         if self.id != CLOCK_SHARD || !matches!(self.role, Role::Primary(_)) {
             return;
@@ -263,8 +267,9 @@ impl Shard {
             let consistency = self.view.consistency.clone();
             self.append(Body::ModeChange(ModeChange { since, consistency }));
         }
-        while let Some(end) =
-            self.state.clock_table().due_round().and_then(|due| self.state.resolve_round(due))
+        while !self.state.is_rewriting()
+            && let Some(end) =
+                self.state.clock_table().due_round().and_then(|due| self.state.resolve_round(due))
         {
             self.append(Body::EndRound(end));
         }

@@ -185,14 +185,14 @@ impl Shard {
     }
 
     /// Starts a snapshot transfer if the committed route names a learner and no transfer has
-    /// started yet.
+    /// started yet. Returns `None` during a rewrite.
     pub fn start_transfer(&mut self) -> Option<SnapshotTransfer> {
         let server = self.route_learner?;
         let epoch = self.epoch;
         let set_version = self.set_version;
         let at = self.last();
         let Role::Primary(set) = &mut self.role else { return None };
-        if set.learner.is_some() {
+        if set.learner.is_some() || self.state.is_rewriting() {
             return None;
         }
         let snapshot = self.state.open_snapshot(Lsn::ZERO);

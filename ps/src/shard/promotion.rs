@@ -125,7 +125,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Applies the missing records that this candidate fetched from another replica.
+    /// Applies the missing records that this candidate fetched from another replica. If the
+    /// replica is rewriting afterward, it may have left some for another fetch.
     ///
     /// # Errors
     /// Fails if the records do not continue this replica's history.

@@ -72,6 +72,14 @@ pub struct Ack {
     pub diverged: bool,
 }
 
+/// How many of some valid records a replica has applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Followed {
+    All,
+    /// The others must be sent again after the replica has rewritten its rows.
+    UntilRewrite,
+}
+
 /// The reason why a replica cannot serve a log fetch.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum FetchRejected {
@@ -181,7 +189,7 @@ impl Shard {
         self.adopt(incoming.epoch, Some(incoming.source));
         let backup =
             matches!(self.role, Role::Backup | Role::Learner) && may_acknowledge(contact, false);
-        let mut followed = Ok(());
+        let mut followed = Ok(Followed::All);
         if backup && incoming.epoch == self.epoch && !self.diverged {
             self.primary = Some(incoming.source);
             followed = self.follow(incoming.records, incoming.check);
@@ -193,8 +201,9 @@ impl Shard {
         // A damaged replica may have applied the records to garbage. That is no divergence, which
         // tells operators of a bug or of bad memory.
         let diverged = self.diverged && !self.is_damaged();
-        let not_ready = !backup || diverged || self.is_damaged() || followed.is_err();
-        (Ack { epoch: self.epoch, last: self.last(), not_ready, diverged }, followed)
+        let has_followed = matches!(followed, Ok(Followed::All));
+        let not_ready = !backup || diverged || self.is_damaged() || !has_followed;
+        (Ack { epoch: self.epoch, last: self.last(), not_ready, diverged }, followed.map(drop))
     }
 
     /// Returns about `bytes_max` bytes of the records after `after`, for a candidate of `epoch`
@@ -228,13 +237,17 @@ impl Shard {
         &mut self,
         records: Vec<Record>,
         check: Option<DigestCheck>,
-    ) -> Result<(), ApplyError> {
+    ) -> Result<Followed, ApplyError> {
         for record in records {
             if record.lsn <= self.last() && self.state.lineage().contains(record.lsn) {
                 continue;
             }
             if record.lsn.epoch() > self.epoch {
                 return Err(ApplyError::Mismatch(record.lsn));
+            }
+            // The batches that were sent after a deferred record leave a gap.
+            if self.state.is_rewriting() && (record.needs_rows() || record.previous > self.last()) {
+                return Ok(Followed::UntilRewrite);
             }
             self.effects.skipped_elements += self.state.apply(&record)?.skipped_elements;
             let lsn = record.lsn;
@@ -247,6 +260,6 @@ impl Shard {
                 return Err(ApplyError::Diverged(lsn));
             }
         }
-        Ok(())
+        Ok(Followed::All)
     }
 }

@@ -66,7 +66,8 @@ pub(crate) struct Table {
     arena: Arena,
     /// `None` until the table has been asked to spill.
     cold: Option<Box<Cold>>,
-    rewrite: Option<Box<Rewrite>>,
+    /// The rows that still have earlier forms, the oldest form first.
+    rewrites: Vec<Rewrite>,
     snapshots: RowSnapshots,
     pull_cache: RefCell<PullCache>,
     /// Whether this replica has applied a gradient since the last time mark. Imports do not count,
@@ -85,7 +86,7 @@ impl Table {
             index: Index::default(),
             arena: Arena::new(settings.layout.words()),
             cold: None,
-            rewrite: None,
+            rewrites: Vec::new(),
             settings,
             snapshots: RowSnapshots::default(),
             pull_cache: RefCell::default(),
@@ -112,9 +113,6 @@ impl Table {
         let settings = self.settings.with(optimizer, storage, shards);
         let layout = settings.layout;
         let rewrites = resets || layout != old_layout;
-        if rewrites {
-            self.finish_rewrite();
-        }
         self.settings = settings;
         if self.lifecycle.is_used() || storage != Storage::default() {
             self.lifecycle.configure(storage, storage.counter_bytes(layout) / u64::from(shards));
@@ -122,7 +120,7 @@ impl Table {
         self.arena.has_small_slabs = storage.max_bytes.is_some();
         if rewrites {
             let reset = resets.then_some(optimizer);
-            self.start_rewrite(Conversion { from: old_layout, reset, lsn });
+            self.start_rewrite(Conversion { from: old_layout, to: layout, reset, lsn });
         }
         rewrites
     }
@@ -150,7 +148,7 @@ impl Table {
     /// Returns the memory used by the rows, their index and the admission counters, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         let cold = self.cold.as_ref().map_or(0, |cold| cold.bytes());
-        let old = self.rewrite.as_ref().map_or(0, |rewrite| rewrite.bytes());
+        let old: usize = self.rewrites.iter().map(Rewrite::bytes).sum();
         (self.arena.bytes() + cold + old + self.index.bytes() + self.lifecycle.bytes()) as u64
     }
 

@@ -301,6 +301,7 @@ async fn store(
     let previous = previous.filter(|_| newer_than == Lsn::ZERO).map(|(_, lsn)| lsn);
     let (snapshot, changes, lsn, full_bytes) = {
         let mut shard = hosted.shard.lock();
+        ensure!(!shard.state().is_rewriting(), "the settings of a table have just changed");
         if view.requests.reshard.is_some() {
             ensure!(shard.is_sealed(), "the shard still accepts pushes");
             if shard.state().contributed_bytes() > 0 {

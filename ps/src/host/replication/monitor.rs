@@ -87,6 +87,9 @@ fn check_replicas(
                 Some((position, since)) if *position == acked => *since,
                 _ => now,
             };
+            // A rewrite takes as long as the disk needs, and a new replica would take longer.
+            let since =
+                host.stream(replica).rewriting_at(hosted.key).map_or(since, |at| at.max(since));
             if overdue {
                 seen.insert(name, (acked, since));
             }

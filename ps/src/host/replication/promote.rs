@@ -14,6 +14,7 @@ use futures::future::join_all;
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
+use crate::host::cache;
 use crate::host::gate::{self, Gate};
 use crate::host::hosted::Hosted;
 use crate::host::replication::stream::connection_refused;
@@ -260,6 +261,11 @@ impl Driver<'_> {
             gate::make_room_for(self.server, self.hosted.key, &records).await;
             let fetched = self.server.with(self.hosted, |shard| shard.fetched(epoch, records));
             fetched.map_err(|error| Status::data_loss(error.to_string()))?;
+            if self.hosted.shard.lock().state().is_rewriting() {
+                // The next fetch starts with the records that have had to wait.
+                cache::finish_rewrite(self.server, self.hosted).await;
+                break;
+            }
         }
         info!(job = %self.hosted.key.job, shard = %self.hosted.key.shard, %epoch, %from, count,
             "fetched missing records from replica");

@@ -1,7 +1,7 @@
 //! Streams log records to one other server. The shard logs serve as the queue: the stream tracks
 //! which shards have data to send, and reads their records when the connection has capacity.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io;
 use std::ops::Bound;
@@ -68,6 +68,8 @@ struct Progress {
     at: Option<Instant>,
     /// The shards whose last records the peer could not apply.
     refused: BTreeSet<ShardKey>,
+    /// For those of them whose rows the peer is rewriting, when it last said so.
+    rewriting: BTreeMap<ShardKey, Instant>,
 }
 
 /// Round-robin queue of shards with data to send, so that a busy shard cannot starve the others.
@@ -156,6 +158,11 @@ impl ReplicationStream {
     pub(crate) fn progressed_at(&self, key: ShardKey) -> Option<Instant> {
         let progress = self.progress.lock();
         progress.at.filter(|_| !progress.refused.contains(&key))
+    }
+
+    /// Returns when the peer last refused this shard's records because of a rewrite.
+    pub(crate) fn rewriting_at(&self, key: ShardKey) -> Option<Instant> {
+        self.progress.lock().rewriting.get(&key).copied()
     }
 
     async fn run(self: Arc<Self>, host: Arc<ServerState>) {
@@ -349,6 +356,11 @@ impl ReplicationStream {
             self.progress.lock().refused.insert(key);
         } else {
             self.progress.lock().refused.remove(&key);
+        }
+        if ack.rewriting {
+            self.progress.lock().rewriting.insert(key, Instant::now());
+        } else {
+            self.progress.lock().rewriting.remove(&key);
         }
         let ack = Ack {
             epoch: PrimaryEpoch(ack.epoch),

@@ -41,7 +41,8 @@ impl ShardState {
     }
 
     /// Returns true if a table lacks rows that are still to get its new settings. Until then,
-    /// rows must not be read or counted. Records and snapshots finish the rewrite by themselves.
+    /// rows must not be read or counted. A record or a snapshot that needs them would finish the
+    /// rewrite at once, so a [`Shard`](crate::shard::Shard) puts those off.
     #[inline]
     #[must_use]
     pub fn is_rewriting(&self) -> bool {
@@ -49,7 +50,7 @@ impl ShardState {
     }
 
     /// Rewrites the next megabyte of such rows, and waits for the disk meanwhile.
-    pub fn continue_rewrite(&mut self) {
+    pub(in crate::shard) fn continue_rewrite(&mut self) {
         let first = self.tables().find(|(_, table)| table.is_rewriting()).map(|(id, _)| id);
         if let Some((table, _)) = first.and_then(|id| self.table_mut(id)) {
             table.continue_rewrite();
@@ -58,7 +59,7 @@ impl ShardState {
     }
 
     /// Rewrites all such rows, which can take minutes.
-    pub fn finish_rewrite(&mut self) {
+    pub(super) fn finish_rewrite(&mut self) {
         while self.is_rewriting {
             self.continue_rewrite();
         }

@@ -6,13 +6,16 @@ use downpour_core::id::{Lsn, SessionId};
 use downpour_core::model::encoding::Encoding;
 use downpour_core::model::optimizer::{OptimizerKind, OptimizerSpec, PushRate};
 use downpour_core::protocol::clocks::Round;
+use downpour_core::protocol::consistency::{Consistency, Mode};
 use downpour_proto::tensor::Keys;
 use downpour_proto::v1::RetryReason;
 
 use super::fixture::*;
 use crate::shard::snapshot_loader::Loader;
 use crate::shard::state::Version;
-use crate::shard::{Contact, NotServed, PushOutcome, Shard};
+use crate::shard::{
+    AdvanceOutcome, BatchCapacity, ClockReport, Contact, NotServed, PushOutcome, Shard,
+};
 use crate::storage::disk::{Disk, Geometry, MemoryDevice};
 use crate::storage::record::{Change, Update};
 
@@ -57,18 +60,22 @@ fn another_rule_keeps_the_weights_and_resets_the_state() {
     assert_eq!(encoded(&backup), encoded(&primary));
 }
 
+fn spill(shard: &mut Shard) {
+    let geometry = Geometry { segment_bytes: 256, block_bytes: 16 };
+    let disk = Disk::new(Arc::new(MemoryDevice::default()), geometry, 1 << 20);
+    // One spill ends when the disk's queue is full.
+    for _ in 0..2 {
+        shard.state_mut().spill(&disk, 1.0);
+        disk.flush().expect("memory does not fail");
+    }
+}
+
 #[test]
 fn cold_rows_get_another_rule_in_steps() {
     let [mut primary, mut backup] = cluster();
     let keys = Vec::from_iter(1..=200);
     train(&mut primary, 1, &keys, -3.0);
-    let geometry = Geometry { segment_bytes: 256, block_bytes: 16 };
-    let disk = Disk::new(Arc::new(MemoryDevice::default()), geometry, 1 << 20);
-    // One spill ends when the disk's queue is full.
-    for _ in 0..2 {
-        primary.state_mut().spill(&disk, 1.0);
-        disk.flush().expect("memory does not fail");
-    }
+    spill(&mut primary);
     let view = with_optimizer(&primary.view, EMBEDDING, rule(OptimizerKind::Adagrad));
     primary.on_view(view);
     let refused = NotServed::Retry(RetryReason::NotReady);
@@ -76,11 +83,65 @@ fn cold_rows_get_another_rule_in_steps() {
     let early = push_of(SESSION, 2, vec![rows(EMBEDDING, 3, &keys, 1.0)]);
     assert_eq!(push(&mut primary, early), PushOutcome::NotServed(refused));
 
-    primary.state_mut().continue_rewrite();
+    primary.continue_rewrite();
     assert!(primary.state().cold_rows() > 150);
     train(&mut primary, 2, &keys[..100], 2.0);
     replicate(&mut primary, &mut backup);
     assert_eq!(encoded(&backup), encoded(&primary));
+}
+
+#[test]
+fn backup_defers_the_records_behind_its_rewrites() {
+    let [mut primary, mut backup] = cluster();
+    let keys = Vec::from_iter(1..=200);
+    train(&mut primary, 1, &keys, -3.0);
+    replicate(&mut primary, &mut backup);
+    spill(&mut backup);
+    for kind in [OptimizerKind::Adagrad, OptimizerKind::Adam] {
+        primary.on_view(with_optimizer(&primary.view, EMBEDDING, rule(kind)));
+    }
+    let defined = primary.last();
+    train(&mut primary, 2, &keys[..100], 2.0);
+
+    let batch = primary.batch(backup.me, BatchCapacity::EmptyMessage(1 << 20)).expect("records");
+    let (ack, followed) = backup.replicate(received(primary.me, &batch), Contact::Leased);
+    followed.expect("waiting is no error");
+    assert_eq!((ack.last, ack.not_ready), (defined, true));
+    assert_eq!(backup.state().rows(), 0, "no record has rewritten rows under the lock");
+
+    while backup.state().is_rewriting() {
+        backup.continue_rewrite();
+    }
+    primary.rewind(backup.me);
+    replicate(&mut primary, &mut backup);
+    assert_eq!(encoded(&backup), encoded(&primary));
+}
+
+#[test]
+fn round_that_is_due_ends_after_the_rewrite() {
+    let [mut shard] = cluster();
+    train(&mut shard, 1, &Vec::from_iter(1..=200), -3.0);
+    spill(&mut shard);
+    shard.on_view(changed(&shard.view, |view| {
+        view.version += 1;
+        view.consistency = Consistency::all(Mode::Sync { backup_workers: 0 });
+    }));
+    let advance = |shard: &mut Shard, session, clock| {
+        let contributes = clock > 0;
+        let report = ClockReport { clock, contributes, participant_id: 1, ..Default::default() };
+        shard.advance((shard.epoch(), 1), session, report, Contact::Leased)
+    };
+    for (session, clock) in [(SessionId(1), 0), (SESSION, 0), (SESSION, 1)] {
+        assert!(matches!(advance(&mut shard, session, clock), AdvanceOutcome::Granted(..)));
+    }
+    let view = with_optimizer(&shard.view, EMBEDDING, rule(OptimizerKind::Adagrad));
+    // The round waits only for the session that this view closes.
+    shard.on_view(changed(&view, |view| view.sessions.high_water = 1));
+    let refused = AdvanceOutcome::NotServed(NotServed::Retry(RetryReason::NotReady));
+    assert_eq!(advance(&mut shard, SESSION, 1), refused);
+    assert!(!shard.state().clock_table().may_start(SESSION));
+    shard.continue_rewrite();
+    assert!(shard.state().clock_table().may_start(SESSION));
 }
 
 #[test]

@@ -48,8 +48,8 @@ impl Simulation {
                 Fetch::read_all(fetches);
                 fetches.drain(..).for_each(|fetch| state.install(fetch));
             }
-            _ => state.continue_rewrite(),
+            _ => shard.continue_rewrite(),
         }
-        assert_eq!(state.damage(), None, "seed {}", self.seed);
+        assert_eq!(shard.state.damage(), None, "seed {}", self.seed);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::id::{Lsn, VariableId};
 use downpour_core::model::init::Init;
+use downpour_core::model::row_format::RowFormat;
 use downpour_core::model::storage::Storage;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use proptest::prelude::*;
@@ -79,7 +80,8 @@ enum Action {
     Flush,
     /// Opens, counts or reads a snapshot of the changes in this many records.
     Snapshot(u64),
-    Rewrite,
+    /// Changes the precision twice, with this many steps in between.
+    Rewrite(u8),
 }
 
 fn action() -> impl Strategy<Value = Action> {
@@ -93,7 +95,7 @@ fn action() -> impl Strategy<Value = Action> {
         8 => (0.0..2.0).prop_map(Action::Spill),
         4 => Just(Action::Flush),
         30 => (1..100u64).prop_map(Action::Snapshot),
-        1 => Just(Action::Rewrite),
+        1 => (0..2u8).prop_map(Action::Rewrite),
     ]
 }
 
@@ -136,11 +138,17 @@ proptest! {
                 Action::Install => tiered.table.install(planned.remove(0)),
                 Action::Spill(share) => tiered.spill(share),
                 Action::Flush => tiered.disk.flush().unwrap(),
-                Action::Rewrite => {
+                Action::Rewrite(steps) => {
                     for table in tables {
-                        let settings = (table.settings.optimizer, Storage::default());
-                        prop_assert!(table.configure(settings, 1, true, Lsn(lsn)));
-                        table.finish_rewrite();
+                        for precision in [RowFormat::Bf16, RowFormat::F32] {
+                            let storage = Storage { precision, ..Storage::default() };
+                            let settings = (table.settings.optimizer, storage);
+                            prop_assert!(table.configure(settings, 1, true, Lsn(lsn)));
+                            (0..steps).for_each(|_| table.continue_rewrite());
+                        }
+                        while table.is_rewriting() {
+                            table.continue_rewrite();
+                        }
                     }
                     snapshot = None;
                 }
@@ -177,6 +185,7 @@ proptest! {
         prop_assert_eq!(tiered.damage.get(), None);
         drop((planned, tiered.table));
         prop_assert_eq!(tiered.disk.used_bytes(), 0);
+        prop_assert_eq!(tiered.disk.free_bytes(), Tiered::new(segments).disk.free_bytes());
     }
 }
 
