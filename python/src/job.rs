@@ -17,6 +17,7 @@ use pyo3::types::PyBytes;
 use crate::arrays::{Array, FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
 use crate::data::Schema;
 use crate::error::{raise, usage};
+use crate::metric_events::{MetricEvent, MetricQueue};
 use crate::signature::Signature;
 use crate::spec::{Optimizer, TableDefinition, consistency};
 use crate::staging::DeferredPush;
@@ -48,6 +49,7 @@ pub(crate) struct Shared {
     pub(crate) job: engine::Job,
     stop: CancellationToken,
     tracker: Tracker,
+    metric_events: MetricQueue,
     pub(crate) state: Mutex<StepState>,
     pub(crate) passes: Mutex<Passes>,
 }
@@ -59,7 +61,9 @@ impl Job {
     pub(crate) fn new(job: engine::Job, stop: CancellationToken) -> Self {
         let state = Mutex::new(without_model(&job));
         let tracker = Tracker::start(&job);
-        Self(Local::new(Shared { job, stop, tracker, state, passes: Mutex::default() }))
+        let metric_events = MetricQueue::subscribe(&job);
+        let passes = Mutex::default();
+        Self(Local::new(Shared { job, stop, tracker, metric_events, state, passes }))
     }
 
     fn with_job<T: Send + 'static>(
@@ -764,6 +768,35 @@ impl Job {
             Vec::from_iter(values.iter().map(|(name, value)| (name.as_str(), value.clone())));
         self.0.get(py)?.tracker.log_params(&values);
         Ok(())
+    }
+
+    /// Returns the events since the last call. Every step asks, so this does not block.
+    fn take_metric_events(&self, py: Python<'_>, counts_rows: bool) -> PyResult<Vec<MetricEvent>> {
+        let shared = self.0.get(py)?;
+        if counts_rows {
+            shared.metric_events.count_rows_if_due(shared.job.connection());
+        }
+        Ok(shared.metric_events.take())
+    }
+
+    /// Adds an event with the current sizes of the tables.
+    fn count_rows(&self, py: Python<'_>) -> PyResult<()> {
+        self.0.wait(py, |shared| {
+            shared.metric_events.count_rows(shared.job.connection());
+            Ok(())
+        })
+    }
+
+    /// Gives a loop that is closing a short time to emit its last events.
+    fn wait_for_last_events(&self, py: Python<'_>) -> PyResult<()> {
+        self.0.wait(py, |shared| {
+            drop(shared.state.try_lock_for(ABORT_TIMEOUT));
+            Ok(())
+        })
+    }
+
+    fn life(&self, py: Python<'_>) -> PyResult<String> {
+        self.with_job(py, |job| job.connection().life())
     }
 
     fn run_id(&self, py: Python<'_>) -> PyResult<Option<String>> {

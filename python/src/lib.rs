@@ -23,6 +23,7 @@ mod job;
 mod loader;
 mod location;
 mod logging;
+mod metric_events;
 mod metrics;
 mod pool;
 mod predict;
@@ -115,6 +116,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<job::ModelVersion>()?;
     module.add_class::<loader::Loop>()?;
     module.add_class::<location::Location>()?;
+    module.add_class::<metric_events::MetricEvent>()?;
     module.add_class::<metrics::Coverage>()?;
     module.add_class::<metrics::Ranking>()?;
     module.add_class::<metrics::Search>()?;

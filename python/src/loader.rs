@@ -39,6 +39,9 @@ struct Options {
     check_schema: bool,
     validation: Option<Json<ValidationOptions>>,
     assists: bool,
+    /// See [`Passes::await_chief`](downpour_engine::Passes::await_chief).
+    #[pyo3(default)]
+    awaits_chief: bool,
     #[pyo3(default)]
     smallest_batch: usize,
     sharing: Option<Json<Sharing>>,
@@ -106,6 +109,7 @@ impl Running {
             builder = builder
                 .validation(Validation { assists: options.assists, ..validation.validation()? });
         }
+        shared.passes.lock().await_chief(options.awaits_chief);
         let Some(steps) = shared.passes.lock().start(builder, options.first_epoch)? else {
             return Ok(Self::Skipped);
         };

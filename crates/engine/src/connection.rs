@@ -9,6 +9,7 @@ mod network;
 pub(crate) mod properties;
 mod sessions;
 pub(crate) mod status;
+mod table_sizes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub(crate) use cluster::are_loopback;
 pub(crate) use in_flight::{InFlight, InFlightGuard};
 pub(crate) use network::Network;
 use sessions::Sessions;
+pub use table_sizes::TableSizes;
 
 /// Time allowed for closing a session that is dropped.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -125,6 +127,15 @@ impl Connection {
     #[must_use]
     pub fn job_name(&self) -> String {
         self.session().state().view.spec.name.clone()
+    }
+
+    /// Returns an ID that the job keeps when it resumes from a checkpoint. A job that starts over
+    /// under the same name has another.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn life(&self) -> Result<String> {
+        Ok(self.status()?.life)
     }
 
     /// Returns the job's consistency mode.

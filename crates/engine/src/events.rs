@@ -12,6 +12,9 @@ use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
+/// The name of the curve that every [`Interval`] has a point of.
+pub const THROUGHPUT: &str = "worker_samples_per_s";
+
 /// Something that has happened in this process's part of a job.
 #[derive(Clone, Debug)]
 pub enum MetricEvent {
@@ -21,10 +24,12 @@ pub enum MetricEvent {
     Stepped {
         /// The number of steps that the job has trained, as far as this process knows.
         clock: u64,
+        /// The [steps of all workers together](crate::Job::trained_steps), including this one.
+        job_steps: u64,
     },
     /// A [logging interval](crate::TrainBuilder::log_every) has ended.
     Interval(Interval),
-    /// A window of a stream's quality has closed. One worker of the job emits each.
+    /// A window of a stream's quality has closed.
     StreamWindow(StreamWindow),
     /// This worker has validated the model for the job.
     Validated {
@@ -34,6 +39,14 @@ pub enum MetricEvent {
         report: Value,
         /// Whether the score is the best so far.
         is_best: bool,
+    },
+    /// The job has recorded a validation. Every worker that is in the loop emits this, whichever
+    /// of them has validated.
+    ValidationRecorded {
+        /// The [steps of all workers together](crate::Job::trained_steps) before the validation.
+        job_steps: u64,
+        /// The line of `evaluations.jsonl`.
+        result: Value,
     },
     /// This process has evaluated the job's model outside of a validation.
     Evaluated {
@@ -105,6 +118,23 @@ pub struct Interval {
     pub samples_per_s: f64,
 }
 
+impl Interval {
+    /// Returns the points of the training curves, under the names that all trackers use.
+    #[must_use]
+    pub fn values(&self) -> [(&'static str, Option<f64>); 8] {
+        [
+            ("loss", self.loss),
+            ("epoch", self.epoch),
+            ("lr_table", Some(self.lr_table.into())),
+            ("lr_dense", Some(self.lr_dense.into())),
+            ("gradient_norm_tables", self.gradient_norm_tables),
+            ("gradient_norm_dense", self.gradient_norm_dense),
+            ("staleness", self.staleness),
+            (THROUGHPUT, Some(self.samples_per_s)),
+        ]
+    }
+}
+
 /// How well the model has predicted one window of a stream, before it was trained on it.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamWindow {
@@ -118,6 +148,22 @@ pub struct StreamWindow {
     pub lag_records: u64,
     /// The time by which training is behind the stream.
     pub lag_seconds: Option<f64>,
+    /// True on the one worker whose request has closed the window.
+    pub is_own: bool,
+}
+
+impl StreamWindow {
+    /// Returns the points of the stream's curves, under the names that all trackers use.
+    #[must_use]
+    pub fn values(&self) -> [(&'static str, Option<f64>); 5] {
+        [
+            ("stream/log_loss", self.log_loss),
+            ("stream/auc", self.auc),
+            ("stream/calibration", self.calibration),
+            ("stream/lag_records", Some(self.lag_records as f64)),
+            ("stream/lag_seconds", self.lag_seconds),
+        ]
+    }
 }
 
 /// How a process has left its job.

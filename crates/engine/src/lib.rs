@@ -79,7 +79,7 @@ mod train;
 mod variables;
 mod warnings;
 
-pub use connection::{Cluster, Connection};
+pub use connection::{Cluster, Connection, TableSizes};
 pub use downpour_client::{RolledBack, Transport};
 pub use downpour_core::id::VariableId;
 pub use downpour_core::model::init::Init;

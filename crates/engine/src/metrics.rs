@@ -4,12 +4,14 @@
 //! for example without samples or with only one class.
 
 mod auc;
+mod calibration_curve;
 mod coverage;
 mod pointwise;
 mod ranking;
 mod report;
 
 pub use auc::{Auc, UserAuc};
+pub use calibration_curve::CalibrationPoint;
 pub use coverage::Coverage;
 pub use downpour_features::Objective;
 pub use pointwise::{Accuracy, Calibration, LogLoss, NormalizedEntropy, Rmse, log_loss_of_logit};

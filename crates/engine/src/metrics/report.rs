@@ -8,6 +8,7 @@ use downpour_features::{Encoded, SamplingCheck, SamplingRate, Schema};
 use downpour_model::signature::{OutputKind, Signature};
 use serde::{Deserialize, Serialize};
 
+use super::calibration_curve::{CalibrationCurve, CalibrationPoint};
 use super::{
     Accuracy, Auc, Calibration, Coverage, LogLoss, NormalizedEntropy, Objective, Rmse, UserAuc,
 };
@@ -37,6 +38,10 @@ pub struct Report {
     /// The problems that an evaluation loop found in its data or its loss.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Up to 10 groups of samples, in the order of their predictions for the first label. It is
+    /// empty if that label has no [`Scores::calibration`], and it is not serialized.
+    #[serde(skip)]
+    pub calibration_curve: Vec<CalibrationPoint>,
 }
 
 /// The metrics of one label. A metric is `None` where it is undefined, such as the AUC if only one
@@ -198,7 +203,11 @@ impl Scorer {
                 "user_auc covers one user in {stride}, because the data exceeds {USER_ROWS_MAX} rows"
             ));
         }
-        Report { samples: self.samples, version: None, sampled, scores, labels, warnings }
+        let calibrated = first.filter(|_| scores.calibration.is_some());
+        let calibration_curve =
+            calibrated.map(|metrics| metrics.curve.points()).unwrap_or_default();
+        let samples = self.samples;
+        Report { samples, version: None, sampled, scores, labels, warnings, calibration_curve }
     }
 }
 
@@ -223,6 +232,7 @@ struct Accumulator {
     log_loss: LogLoss,
     normalized_entropy: NormalizedEntropy,
     calibration: Calibration,
+    curve: CalibrationCurve,
     accuracy: Accuracy,
     rmse_of_probability: Rmse,
     rmse: Rmse,
@@ -272,6 +282,7 @@ impl Accumulator {
             self.auc.add(score, target, weight);
             self.normalized_entropy.add(logit, target, weight);
             self.calibration.add(logit, target, weight);
+            self.curve.add(logit, target, weight);
             self.log_loss.add(logit, target, weight);
             self.accuracy.add(logit, target, weight);
             self.rmse_of_probability.add(probability, target, weight);
@@ -292,6 +303,7 @@ impl Accumulator {
         self.log_loss.merge(other.log_loss);
         self.normalized_entropy.merge(other.normalized_entropy);
         self.calibration.merge(other.calibration);
+        self.curve.merge(other.curve);
         self.accuracy.merge(other.accuracy);
         self.rmse_of_probability.merge(other.rmse_of_probability);
         self.rmse.merge(other.rmse);

@@ -204,15 +204,19 @@ impl StreamLeases {
             }
             _ => {}
         }
-        // Each window is reported by the worker whose request has closed it.
-        let mut closed = view.windows.iter().filter(|window| !self.view.windows.contains(window));
-        if let Some(window) = closed.find(|window| window.clock_ms == self.sent_ms) {
+        for window in view.windows.iter().filter(|window| !self.view.windows.contains(window)) {
+            let is_own = window.clock_ms == self.sent_ms;
+            // The first view also has the windows from before this loop.
+            if !is_own && self.view == v1::StreamView::default() {
+                continue;
+            }
             self.events.emit(&MetricEvent::StreamWindow(StreamWindow {
                 log_loss: window.log_loss,
                 auc: window.auc,
                 calibration: window.calibration,
                 lag_records: view.lag_records,
                 lag_seconds: view.lag_seconds(window.clock_ms),
+                is_own,
             }));
         }
     }

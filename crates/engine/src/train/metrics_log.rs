@@ -86,6 +86,8 @@ impl GradientStats {
 #[derive(Debug)]
 pub(crate) struct StepRecord {
     pub(crate) clock: u64,
+    /// The steps of all workers before this one.
+    pub(crate) job_steps: u64,
     /// Number of samples, or 0 if the step is not pushed.
     pub(crate) samples: u64,
     pub(crate) loss: Option<f64>,
@@ -317,7 +319,8 @@ impl MetricsLogger {
     /// Records a step whose gradients have been computed.
     pub(crate) fn step(&mut self, step: &StepRecord) {
         self.clock = step.clock + 1;
-        self.events.emit(&MetricEvent::Stepped { clock: self.clock });
+        let job_steps = step.job_steps + u64::from(step.samples > 0);
+        self.events.emit(&MetricEvent::Stepped { clock: self.clock, job_steps });
         if step.samples > 0 {
             self.skipped_in_a_row = 0;
         }

@@ -43,6 +43,9 @@ pub struct Passes {
     earlier_epochs: u64,
     #[serde(skip)]
     precedence: Precedence,
+    /// See [`Passes::await_chief`].
+    #[serde(skip)]
+    awaits_chief: bool,
     /// The samples in the job's task queue at the end of the last loop, if that was on a stream.
     #[serde(skip)]
     stream_samples: Option<u64>,
@@ -149,6 +152,12 @@ impl Passes {
     /// Fails if the coordinators are unreachable.
     pub fn lead(&mut self, job: &Job, leads: bool) -> Result<()> {
         self.precedence.lead(job, leads)
+    }
+
+    /// Sets whether this worker lets the chief begin even a first or resumed loop, because the
+    /// chief reports the metrics of the run.
+    pub fn await_chief(&mut self, awaits: bool) {
+        self.awaits_chief = awaits;
     }
 
     /// Goes on from the loops of a `saved` state.
@@ -275,7 +284,7 @@ impl Passes {
         status: &v1::JobStatus,
     ) -> Result<bool> {
         // Only workers that were launched together are known to share their first loop.
-        let is_launched = job.session().round_options().membership.is_some();
+        let is_launched = job.session().round_options().membership.is_some() || self.awaits_chief;
         if self.precedence.is_chief() || job.stopping() || (self.visits.is_empty() && !is_launched)
         {
             return Ok(false);
@@ -291,11 +300,12 @@ impl Passes {
             }
             Some(queue) => queue.is_finished(),
         };
+        let has_work = status.task_queue.as_ref().is_none_or(|queue| !queue.is_finished());
         let transition = Transition {
             last: self.place_of(&self.last),
             next: self.place_of(next),
             queue: status.task_queue.as_ref(),
-            adds_work,
+            adds_work: adds_work || (self.awaits_chief && has_work),
             // After a start or a restore, the chief may still be joining the job.
             expects_chief: self.session.map_or(is_launched, |last| last != job.session().id()),
         };

@@ -319,7 +319,14 @@ impl Context {
             let gradient_norm = (tables.squares() + dense.squares()).sqrt();
             self.losses.lock().add_step(source.batch, mean_weight, loss, gradient_norm);
         }
-        let record = StepRecord { clock: push.clock, samples, loss, tables, dense };
+        let record = StepRecord {
+            clock: push.clock,
+            job_steps: progress.steps,
+            samples,
+            loss,
+            tables,
+            dense,
+        };
         self.metrics.lock().step(&record);
         self.metrics.lock().set_rate_inputs(push.rate(), &push.lr_scales);
         match not_finite {

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::early_stopping::{BestScore, Decision, Observed, Rates, State, Validation};
 use super::wakeup::Wakeup;
 use super::{Sharing, Step, Steps, TrainBuilder};
-use crate::events::MetricEvent;
+use crate::events::{Events, MetricEvent};
 use crate::job::Job;
 use crate::lifecycle::BestModel;
 use crate::records::versioned_id;
@@ -54,6 +54,7 @@ pub(super) struct Validator {
     view: v1::Validation,
     state: State,
     log: Option<(PathBuf, File)>,
+    events: Events,
     /// True once the work at the end of training is done.
     concluded: bool,
     /// The latest validation of another worker that this one was asked to help with.
@@ -136,6 +137,7 @@ impl Validator {
             view,
             state,
             log: log.transpose()?,
+            events: job.events().clone(),
             concluded: false,
             assisted: None,
             is_assisting: false,
@@ -154,6 +156,9 @@ impl Validator {
             let state = parse(&view)?;
             if state.validations > self.state.validations {
                 tracing::info!(report = %state.last, "evaluated");
+                let job_steps = state.last["job_steps"].as_u64().unwrap_or_default();
+                let result = state.last.clone();
+                self.events.emit(&MetricEvent::ValidationRecorded { job_steps, result });
                 if let Some((path, file)) = &mut self.log {
                     let line = format!("{}\n", state.last);
                     file.write_all(line.as_bytes()).map_err(|error| Error::write(path, error))?;
@@ -163,6 +168,15 @@ impl Validator {
             self.view = view;
         }
         Ok(())
+    }
+}
+
+impl Drop for Validator {
+    /// Logs a result that has arrived while the loop was being left.
+    fn drop(&mut self) {
+        if let Err(error) = self.follow() {
+            tracing::warn!("{error}");
+        }
     }
 }
 
@@ -347,6 +361,7 @@ impl Steps {
         for (name, value) in [
             ("validation", json!(state.validations)),
             ("clock", json!(clock)),
+            ("job_steps", json!(self.job.trained_steps()?)),
             ("epoch", json!(epoch)),
             ("monitor", json!(metric)),
             ("value", json!(value)),

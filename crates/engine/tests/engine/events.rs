@@ -17,7 +17,7 @@ fn subscribe(job: &Job) -> mpsc::Receiver<String> {
                 let batch_size = start.settings.as_ref().map(|settings| settings.batch_size);
                 format!("start {} {batch_size:?}", start.clock)
             }
-            MetricEvent::Stepped { clock } => format!("step {clock}"),
+            MetricEvent::Stepped { clock, .. } => format!("step {clock}"),
             MetricEvent::Interval(interval) => format!("interval {}", interval.clock),
             MetricEvent::Evaluated { report } => format!("evaluated {report}"),
             other => format!("{other:?}"),

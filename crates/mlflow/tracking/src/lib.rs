@@ -34,9 +34,6 @@ const HURRIED_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for the buffers and the final status together.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The curve that every logging interval has a point of.
-const THROUGHPUT: &str = "worker_samples_per_s";
-
 /// A handle to this process's part in the job's MLflow run.
 ///
 /// Its calls do nothing unless `MLFLOW_TRACKING_URI` is set, and never fail. Logging does not wait
@@ -130,20 +127,15 @@ impl Tracker {
                     state.job_params.extend(params);
                 });
             }
-            MetricEvent::Stepped { clock } => self.update(|state| state.clock = *clock),
+            MetricEvent::Stepped { clock, .. } => self.update(|state| state.clock = *clock),
             MetricEvent::Interval(interval) => self.record(true, |state| {
                 state.curves.extend(curves(interval, state.others_rate));
             }),
-            MetricEvent::StreamWindow(window) => self.record(true, |state| {
-                let values = [
-                    ("stream/log_loss", window.log_loss),
-                    ("stream/auc", window.auc),
-                    ("stream/calibration", window.calibration),
-                    ("stream/lag_records", Some(window.lag_records as f64)),
-                    ("stream/lag_seconds", window.lag_seconds),
-                ];
-                state.metrics.extend(defined_metrics(&values, state.clock));
+            MetricEvent::StreamWindow(window) if window.is_own => self.record(true, |state| {
+                state.metrics.extend(defined_metrics(&window.values(), state.clock));
             }),
+            // The worker that has closed the window or validated the model sends the result.
+            MetricEvent::StreamWindow(_) | MetricEvent::ValidationRecorded { .. } => {}
             // MLflow shows the value of a metric's highest step, so results that replace each other
             // all have step 0.
             MetricEvent::Validated { clock, report, is_best } => self.record(true, |state| {
@@ -243,17 +235,8 @@ fn defined_metrics(values: &[(&str, Option<f64>)], step: u64) -> Vec<Metric> {
 
 /// Returns the points of the training curves. `others_rate` is in samples per second.
 fn curves(interval: &Interval, others_rate: Option<f64>) -> Vec<Metric> {
-    let values = [
-        ("loss", interval.loss),
-        ("epoch", interval.epoch),
-        ("lr_table", Some(interval.lr_table.into())),
-        ("lr_dense", Some(interval.lr_dense.into())),
-        ("gradient_norm_tables", interval.gradient_norm_tables),
-        ("gradient_norm_dense", interval.gradient_norm_dense),
-        ("staleness", interval.staleness),
-        ("samples_per_s", others_rate.map(|others| others + interval.samples_per_s)),
-        (THROUGHPUT, Some(interval.samples_per_s)),
-    ];
+    let mut values = vec![("samples_per_s", others_rate.map(|rate| rate + interval.samples_per_s))];
+    values.extend(interval.values());
     defined_metrics(&values, interval.clock)
 }
 

@@ -11,13 +11,13 @@ use std::time::Duration;
 use downpour_client::{Coordinators, SessionKind};
 use downpour_core::id::JobId;
 use downpour_engine::Connection;
-use downpour_engine::events::Outcome;
+use downpour_engine::events::{Outcome, THROUGHPUT};
 use downpour_mlflow::batch::{Buffer, Metric, ParamUpdate};
 use downpour_mlflow::{Client, JOB_TAG, KEY_TAG, RUN_LINK, Run, RunLink, now_ms};
 use downpour_proto::v1::{JobStatus, SessionView, TaskQueueView};
 use serde_json::{Value, json};
 
-use super::{Shared, State, THROUGHPUT};
+use super::{Shared, State};
 
 const OWNER: &str = "mlflow-owner";
 const WRITER: &str = "mlflow-writer";
