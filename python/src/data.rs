@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
+use pyo3::types::PyBytes;
 use serde_json::json;
 
 use crate::arrays::{Array, array, key_array, to_vec};
@@ -71,6 +72,13 @@ impl Paths {
     fn versions(&self, py: Python<'_>) -> PyResult<Vec<u64>> {
         let paths = self.get(py)?;
         wait(py, move || paths.versions())
+    }
+
+    /// Returns the numbers of rows from all over the data, with NaN for a missing value.
+    fn sample_numbers<'py>(&self, py: Python<'py>, schema: &Schema) -> PyResult<Array<'py, f32>> {
+        let schema = schema.0.clone();
+        let paths = self.get(py)?;
+        Ok(array(py, wait(py, move || paths.sample_numbers(&schema))?))
     }
 }
 
@@ -215,6 +223,22 @@ impl Schema {
         self.0.numbers().iter().map(|number| number.column.as_str()).collect()
     }
 
+    /// Returns the value that each number has when it is missing.
+    fn number_defaults(&self) -> Vec<f32> {
+        self.0.numbers().iter().map(|number| number.default).collect()
+    }
+
+    /// Returns whether each number is an element of a list.
+    fn are_list_elements(&self) -> Vec<bool> {
+        self.0.numbers().iter().map(|number| number.element.is_some()).collect()
+    }
+
+    /// Returns each passthrough column with its type.
+    fn passthrough(&self) -> Vec<(&str, String)> {
+        let all = self.0.passthrough().iter();
+        all.map(|own| (own.column.as_str(), variant_name(own.content))).collect()
+    }
+
     fn labels(&self) -> Vec<&str> {
         self.0.labels().iter().map(|label| label.name.as_str()).collect()
     }
@@ -270,6 +294,8 @@ pub(crate) struct Columns {
     /// Whether each feature has weights. For maps and vectors, only the data tells.
     weighted: Vec<bool>,
     numbers: Vec<f32>,
+    missing_numbers: Vec<f32>,
+    passthrough: Vec<Option<Arc<[u8]>>>,
     labels: Vec<f32>,
     weights: Vec<f32>,
     users: Vec<u64>,
@@ -313,6 +339,8 @@ impl Columns {
             value_weights,
             weighted,
             numbers: batch.numbers.clone(),
+            missing_numbers: batch.missing_numbers.iter().copied().map(f32::from).collect(),
+            passthrough: batch.passthrough.clone(),
             labels: batch.labels.clone(),
             weights: batch.weights.clone(),
             users: batch.users.clone(),
@@ -321,6 +349,7 @@ impl Columns {
     }
 
     pub(crate) fn into_arrays(self, py: Python<'_>) -> ColumnArrays {
+        let to_bytes = |value: Arc<[u8]>| PyBytes::new(py, &value).unbind();
         ColumnArrays {
             size: self.size,
             is_leftover: self.is_leftover,
@@ -331,6 +360,8 @@ impl Columns {
             value_weights: array(py, self.value_weights).into_any().unbind(),
             weighted: self.weighted,
             numbers: array(py, self.numbers).into_any().unbind(),
+            missing_numbers: array(py, self.missing_numbers).into_any().unbind(),
+            passthrough: self.passthrough.into_iter().map(|value| value.map(to_bytes)).collect(),
             labels: array(py, self.labels).into_any().unbind(),
             weights: array(py, self.weights).into_any().unbind(),
             users: key_array(py, self.users).into_any().unbind(),
@@ -351,6 +382,10 @@ pub(crate) struct ColumnArrays {
     value_weights: Py<PyAny>,
     weighted: Vec<bool>,
     numbers: Py<PyAny>,
+    /// For each of `numbers`, 1 if it is missing and otherwise 0.
+    missing_numbers: Py<PyAny>,
+    /// The values of the passthrough columns, row-major.
+    passthrough: Vec<Option<Py<PyBytes>>>,
     labels: Py<PyAny>,
     weights: Py<PyAny>,
     users: Py<PyAny>,
@@ -362,7 +397,8 @@ pub(crate) struct ColumnArrays {
 impl ColumnArrays {
     #[new]
     #[pyo3(signature = (
-        *, size, epoch, values, lengths, value_weights, weighted, numbers, labels, weights, users
+        *, size, epoch, values, lengths, value_weights, weighted, numbers, labels, weights, users,
+        missing_numbers, passthrough
     ))]
     #[allow(clippy::too_many_arguments, reason = "Python passes them by name")]
     fn new(
@@ -376,6 +412,8 @@ impl ColumnArrays {
         labels: Py<PyAny>,
         weights: Py<PyAny>,
         users: Py<PyAny>,
+        missing_numbers: Py<PyAny>,
+        passthrough: Vec<Option<Py<PyBytes>>>,
     ) -> Self {
         let extents = extents(&to_vec(&lengths.readonly()), size);
         Self {
@@ -388,6 +426,8 @@ impl ColumnArrays {
             value_weights,
             weighted,
             numbers,
+            missing_numbers,
+            passthrough,
             labels,
             weights,
             users,

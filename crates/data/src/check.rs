@@ -429,7 +429,7 @@ fn printed_list(chunk: &Chunk, column: &str) -> Option<String> {
 
 /// Orders splits so that every prefix is spread over the data: the first, the last, the middle, the
 /// quartiles, and so on. Sorted data then shows both of its ends at once.
-fn spread(splits: Vec<Split>) -> Vec<Split> {
+pub(crate) fn spread(splits: Vec<Split>) -> Vec<Split> {
     let last = splits.len().saturating_sub(1);
     let mut numbered = Vec::from_iter(splits.into_iter().enumerate());
     numbered.sort_by_key(|(at, _)| (*at != 0 && *at != last, at.reverse_bits()));

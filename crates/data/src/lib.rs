@@ -30,6 +30,7 @@ mod catalog;
 mod check;
 pub mod generate;
 mod list_lengths;
+mod number_sample;
 mod order;
 pub mod profile;
 mod source;

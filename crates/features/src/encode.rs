@@ -17,7 +17,7 @@ use crate::encode::bag::Bag;
 use crate::encode::column::{Column, Fault, RowFault, Scratch};
 use crate::encode::hash::fold;
 use crate::encode::rules::{Rules, Words};
-use crate::schema::Part;
+use crate::schema::{Content, Part, Passthrough};
 use crate::{
     Bucket, Chunk, Encoded, Error, Feature, Keys, LabelRule, Number, Result, Salt, Schema, Source,
     Split, Transform,
@@ -97,6 +97,7 @@ impl Encoder {
             }
         }
         rows.numbers(&mut out.numbers, &mut out.missing_numbers)?;
+        rows.passthrough(&mut out.passthrough)?;
         rows.labels(&mut out.labels)?;
         if let Some(name) = &self.schema.spec().weight {
             rows.weights(name, &mut out.weights)?;
@@ -254,6 +255,25 @@ impl<'a> Rows<'a> {
         for row in out[start..].chunks_mut(width.max(1)) {
             for (input, number) in row.iter_mut().zip(self.encoder.schema.numbers()) {
                 *input = if input.is_nan() { number.default } else { *input };
+            }
+        }
+        Ok(())
+    }
+
+    fn passthrough(&self, out: &mut Vec<Option<Arc<[u8]>>>) -> Result<()> {
+        const NOT_TEXT: &str =
+            "the value is not UTF-8 text; set `type = \"bytes\"` for the [[passthrough]]";
+        let start = out.len();
+        let all = self.encoder.schema.passthrough();
+        out.resize(start + self.count() * all.len(), None);
+        for (j, Passthrough { column: name, content }) in all.iter().enumerate() {
+            let column = self.column(name)?;
+            for i in 0..self.count() {
+                let Some(value) = column.stored(i).map_err(self.fault(i, name))? else { continue };
+                if *content == Content::Text && std::str::from_utf8(value).is_err() {
+                    return Err(self.fault(i, name)(NOT_TEXT.into()));
+                }
+                out[start + i * all.len() + j] = Some(Arc::from(value));
             }
         }
         Ok(())

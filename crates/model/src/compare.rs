@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{ModelSpec, describe};
 
 /// Top-level settings that may differ between runs.
-const MAY_CHANGE: [&str; 6] = ["file", "weight", "user", "table", "where", "column"];
+const MAY_CHANGE: [&str; 7] = ["file", "weight", "user", "table", "where", "column", "passthrough"];
 /// Label settings that may differ between runs.
 const MAY_CHANGE_IN_LABEL: [&str; 4] =
     ["loss_weight", "positive_weight", "negative_weight", "optional"];

@@ -120,6 +120,8 @@ pub enum Source {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         range: Option<[usize; 2]>,
     },
+    /// For each of the schema's numbers, 1 if it is missing and otherwise 0.
+    MissingNumbers,
     /// Keys as 64-bit integers.
     Keys {
         /// The features whose keys are concatenated for each sample.

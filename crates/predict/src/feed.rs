@@ -21,6 +21,7 @@ type Slots = (usize, usize);
 enum Plan {
     Rows(Vec<Lookup>),
     Numbers(Range<usize>),
+    MissingNumbers,
     Keys(Vec<Slots>),
     Lengths(Vec<usize>),
 }
@@ -148,6 +149,7 @@ impl Feed {
                 let numbers = schema.numbers().get(start..end).ok_or("uses unknown numbers")?;
                 return Ok((Plan::Numbers(start..end), numbers.len()));
             }
+            Source::MissingNumbers => return Ok((Plan::MissingNumbers, schema.numbers().len())),
             Source::Keys { features } => {
                 let slots = Vec::from_iter(find(features)?.into_iter().map(slots));
                 let width = slots.iter().map(|(_, length)| length).sum();
@@ -241,6 +243,7 @@ impl Feed {
         let is_shared = |(plan, _): &(Plan, usize)| match plan {
             Plan::Rows(lookups) => lookups.iter().all(|lookup| lookup.is_shared(features)),
             Plan::Numbers(range) => !numbers[range.clone()].contains(&false),
+            Plan::MissingNumbers => !numbers.contains(&false),
             Plan::Keys(slots) => slots.iter().all(|&(feature, _)| features[feature]),
             Plan::Lengths(own) => own.iter().all(|&feature| features[feature]),
         };
@@ -325,6 +328,10 @@ impl Feed {
                     out.extend(pairs.map(|(x, default)| if x.is_nan() { default } else { x }));
                 }
                 Values::Floats(out)
+            }
+            Plan::MissingNumbers => {
+                let given = batches.iter().flat_map(|batch| &batch.numbers);
+                Values::Floats(given.map(|x| f32::from(x.is_nan())).collect())
             }
             Plan::Keys(slots) => {
                 let mut out = Vec::with_capacity(count * width);

@@ -101,9 +101,14 @@ fn synthetic_rows(model: &Predictor, changed: Option<&str>) -> Result<Encoded> {
             weights: Vec::new(),
         };
     }
+    let mut sources = model.shared.graph.inputs.iter().map(|input| &input.source);
+    let reads_flags = model.ids.is_none()
+        && sources.any(|source| matches!(source, crate::onnx::Source::MissingNumbers));
     for (row, values) in rows.numbers.chunks_mut(schema.numbers().len().max(1)).enumerate() {
         for (value, number) in values.iter_mut().zip(schema.numbers()) {
-            *value = ((row + shift(&number.column)) % 2) as f32;
+            // A network may read only whether a number is missing.
+            let is_missing = reads_flags && row == 0 && changed == Some(number.column.as_str());
+            *value = if is_missing { f32::NAN } else { ((row + shift(&number.column)) % 2) as f32 };
         }
     }
     Ok(rows)

@@ -107,6 +107,8 @@ class _Batch(Batch):
         self.number = None
         self.sparse = take(prefix + "sparse", batch.sparse)
         self.numbers = take(prefix + "numbers", batch.numbers, "numbers")
+        flags = batch.missing_numbers
+        self.missing_numbers = take(prefix + "missing_numbers", flags, "missing_numbers")
         for name in ("labels", "weights", "users"):
             setattr(self, name, take(prefix + name, getattr(batch, name)))
         self.loss_weights = take(prefix + "loss_weights", batch.weights)
@@ -128,6 +130,13 @@ class _Batch(Batch):
         given = self._batch.lengths(name)
         lengths: Tensor = self._take(f"{self._prefix}lengths.{name}", given, "lengths", [name])
         return lengths
+
+    def passthrough(self, name: str) -> NoReturn:
+        raise UsageError(
+            f"model cannot be exported, because it reads the passthrough column {name!r}, and an "
+            "export cannot run the Python code that transforms it; store the result as a [[key]] "
+            "or [[number]] column, or pass weights_only=True" + current_line()
+        )
 
     def bags(self, name: str) -> Bags:
         bags = self._batch.bags(name)

@@ -72,7 +72,7 @@ def find(
     numbers: set[str] = set()
     for name, source in dense.inputs.items():
         own = is_read[starts[name] :][: math.prod(example[name].shape[1:])]
-        if source.description["kind"] == "numbers":
+        if source.description["kind"] in ("numbers", "missing_numbers"):
             numbers.update(schema.numbers[index] for index in np.flatnonzero(own))
         elif name not in dense.computed:
             features.update(_read_features(own, list(_spans(source.description, schema, dims))))

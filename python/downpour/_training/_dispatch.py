@@ -7,7 +7,7 @@ the tasks, epochs and barriers are. Each rank still pulls and pushes its own row
 import itertools
 import pickle
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sized
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TypedDict, cast
@@ -38,6 +38,8 @@ class _Arrays(TypedDict):
     value_weights: Floats
     weighted: list[bool]
     numbers: Floats
+    missing_numbers: Floats
+    passthrough: list[bytes | None]
     labels: Floats
     weights: Floats
     users: Keys
@@ -211,8 +213,9 @@ def _samples(
     spans = [np.arange(offsets[first + start], offsets[first + stop]) for first in features]
     positions = np.concatenate([np.empty(0, np.int64), *spans])
     has_weights = len(columns.value_weights) > 0
+    passthrough = columns.passthrough
 
-    def rows(array: NDArray[np.generic]) -> slice:
+    def rows(array: Sized) -> slice:
         width = len(array) // size
         return slice(start * width, stop * width)
 
@@ -224,6 +227,8 @@ def _samples(
         value_weights=columns.value_weights[positions] if has_weights else columns.value_weights,
         weighted=columns.weighted,
         numbers=columns.numbers[rows(columns.numbers)],
+        missing_numbers=columns.missing_numbers[rows(columns.missing_numbers)],
+        passthrough=passthrough[rows(passthrough)],
         labels=columns.labels[rows(columns.labels)],
         weights=columns.weights[rows(columns.weights)],
         users=columns.users[rows(columns.users)],

@@ -85,6 +85,10 @@ class _RedirectedBatch(Batch):
     def bags(self, name: str) -> Bags:
         return Bags(*self.supplier.read(self, _Read("bags", name)))  # type: ignore[arg-type]
 
+    def passthrough(self, name: str) -> list[str | bytes | None]:
+        self.supplier.note_passthrough(name)
+        return super().passthrough(name)
+
 
 class Plan:
     """Records the lookups of a step on `batch`.
@@ -109,6 +113,9 @@ class Plan:
         self.reads.append(read)
         self._parts += parts
         return parts
+
+    def note_passthrough(self, name: str) -> None:
+        self.obstacle = self.obstacle or f"a graph cannot read the passthrough column {name!r}"
 
     def look_up(
         self, forward: _Forward, module: EmbeddingModule, /, *args: object, **kwargs: object
@@ -215,6 +222,9 @@ class Results:
         if not is_planned:
             raise UsageError("the model makes other lookups than in its second step")
         return self._results[index]
+
+    def note_passthrough(self, name: str) -> None:
+        raise UsageError(f"a graph cannot read the passthrough column {name!r}")
 
     def require_all_used(self) -> None:
         if self._next_lookup < len(self._results):

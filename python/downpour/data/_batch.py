@@ -71,6 +71,8 @@ class Batch:
     Attributes:
         sparse: All sparse features.
         numbers: The numeric features, with shape `[batch, numbers]`.
+        missing_numbers: Floats of the same shape, which are 1 where a number is missing and 0
+            elsewhere. In those places, `numbers` has the schema's `default`.
         labels: Shape `[batch]` for one label, and otherwise `[batch, labels]`. A missing label is
             NaN.
         weights: The sample weights with shape `[batch]`, if the schema has a `weight` column.
@@ -101,6 +103,9 @@ class Batch:
         names = [feature.name for feature in schema.features]
         self.sparse = SparseFeatures(names, values, torch.from_numpy(columns.lengths), weights)
         self.numbers = torch.from_numpy(columns.numbers.reshape(size, len(schema.numbers)))
+        self.missing_numbers = torch.from_numpy(columns.missing_numbers.reshape(self.numbers.shape))
+        self._passthrough_types = schema.passthrough
+        self._passthrough = columns.passthrough
         matrix = columns.labels.reshape(size, len(schema.labels))
         #: The values of each label, which stay on the host.
         self.host_labels: dict[str, Floats] = dict(zip(schema.labels, matrix.T, strict=True))
@@ -228,6 +233,35 @@ class Batch:
         _, _, lengths = self.locate(name)
         return lengths
 
+    def passthrough(self, name: str) -> list[str | bytes | None]:
+        """Returns each sample's value of a `[[passthrough]]` column, exactly as the data has it.
+
+        The values are `str` or `bytes`, by the column's `type`. A null is `None`.
+
+        Raises:
+            KeyError: There is no such column.
+            UsageError: The batch has been assembled from the items of a retriever.
+
+        Examples:
+            >>> titles = {"passthrough": [{"column": "title"}]}
+            >>> [batch] = downpour.Dataset({"title": ["Blue pen", None]}, titles)
+            >>> batch.passthrough("title")
+            ['Blue pen', None]
+        """
+        names = list(self._passthrough_types)
+        if name not in names:
+            raise KeyError(f"the schema has no passthrough column {name!r}; it has {names}")
+        if len(self._passthrough) != len(self) * len(names):
+            raise UsageError(
+                f"this batch lacks the passthrough column {name!r}, because a retriever's negatives "
+                "and its evaluation keep only features and numbers; convert the column to those "
+                "before training"
+            )
+        values = self._passthrough[names.index(name) :: len(names)]
+        if self._passthrough_types[name] == "bytes":
+            return list(values)
+        return [None if value is None else value.decode() for value in values]
+
     def bags(self, name: str) -> Bags:
         """Returns a feature with any number of values per sample, for an `EmbeddingBag`."""
         index, span, lengths = self.locate(name)
@@ -299,6 +333,8 @@ def example_batch(schema: Schema, columns: _native.Columns) -> Batch:
         ),
         weighted=columns.weighted,
         numbers=np.tile(columns.numbers, 2),
+        missing_numbers=np.tile(columns.missing_numbers, 2),
+        passthrough=columns.passthrough * 2,
         labels=np.tile(columns.labels, 2),
         weights=np.tile(columns.weights, 2),
         users=np.tile(columns.users, 2),

@@ -89,7 +89,7 @@ class Lists:
 
 @dataclass(frozen=True)
 class Inputs:
-    """At least one feature, and `[rows, width]` numbers, by name."""
+    """At least one feature, and `[rows, width]` numbers, by name. A missing number is NaN."""
 
     features: dict[str, Lists]
     numbers: dict[str, Floats]
@@ -109,6 +109,8 @@ class Inputs:
         wanted = [name for name in set(batch.number_names) if names is None or name in names]
         if wanted:
             matrix = batch.on_host(batch.numbers).float().numpy()
+            is_missing = batch.on_host(batch.missing_numbers).bool().numpy()
+            matrix = np.where(is_missing, np.float32(np.nan), matrix)
             columns = np.array(batch.number_names)
             numbers = {name: matrix[:, columns == name] for name in wanted}
         return Inputs(features, numbers)
@@ -146,6 +148,8 @@ class Inputs:
         numbers = np.zeros((size, len(schema.numbers)), np.float32)
         for name, values in self.numbers.items():
             numbers[:, np.array(schema.numbers) == name] = values
+        is_missing = np.isnan(numbers)
+        defaults = np.array(schema.native.number_defaults(), np.float32)
         absent = np.empty(0, np.float32)
         columns = Columns(
             size=size,
@@ -154,7 +158,9 @@ class Inputs:
             lengths=joined.lengths,
             value_weights=absent if joined.weights is None else joined.weights,
             weighted=[lists.weights is not None for lists in features],
-            numbers=numbers,
+            numbers=np.where(is_missing, defaults, numbers),
+            missing_numbers=is_missing.astype(np.float32),
+            passthrough=[],
             labels=np.zeros(size * len(schema.labels), np.float32),
             weights=absent,
             users=np.zeros(size if "user" in schema.spec else 0, np.int64),

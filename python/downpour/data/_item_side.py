@@ -43,7 +43,8 @@ class ItemSide:
         self._numbers = np.array([name for name in schema.numbers if name in self.names])
         self._spare = 0 if all(feature.max_len for feature in self._features) else SPARE_KEYS
         self._slots = self._spare + sum(feature.max_len or 1 for feature in self._features)
-        sizes = [_HEADER, len(self._numbers), len(self._features), self._slots]
+        # Rows must be finite, so a flag follows for each number, which is 1 if it is missing.
+        sizes = [_HEADER, 2 * len(self._numbers), len(self._features), self._slots]
         self._bounds = np.cumsum(sizes)
         self.dim = sum(sizes) + len(_SHIFTS) * self._slots
         self.has_inputs = self.dim > _HEADER
@@ -61,8 +62,10 @@ class ItemSide:
         header, numbers, lengths, weights, digits = np.split(rows, self._bounds, 1)
         header[:, 0] = data
         header[:, 1:IS_CUT] = _digits(positions)
+        numbers, flags = np.hsplit(numbers, 2)
         for name, values in inputs.numbers.items():
-            numbers[:, self._numbers == name] = values
+            numbers[:, self._numbers == name] = np.nan_to_num(values)
+            flags[:, self._numbers == name] = np.isnan(values)
         keys = np.zeros(weights.shape, np.int64)
         used = np.zeros(size, np.int64)
         room = self._spare
@@ -90,5 +93,7 @@ class ItemSide:
             is_weighted = (weights[source] != 1).any()
             features[feature.name] = Lists(keys, own, weights[source] if is_weighted else None)
             used += own
+        numbers, flags = np.hsplit(numbers, 2)
+        numbers = np.where(flags > 0, np.float32(np.nan), numbers)
         names = set(self._numbers.tolist())
         return Inputs(features, {name: numbers[:, self._numbers == name] for name in names})

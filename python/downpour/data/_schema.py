@@ -67,6 +67,7 @@ class Schema:
     Attributes:
         features: The sparse features, in the order of `Batch.sparse`.
         numbers: The name of each column of `Batch.numbers`.
+        passthrough: The type of each passthrough column, "text" or "bytes", by its name.
         labels: The names of the labels.
         objectives: "binary" or "regression", for each label whose settings decide that.
         storage: The `Storage` of each table for which the schema has settings, by name.
@@ -105,6 +106,7 @@ class Schema:
             for feature in source.features()
         )
         self.numbers = tuple(source.numbers())
+        self.passthrough = dict(source.passthrough())
         self.labels = tuple(source.labels())
         self.objectives = source.objectives()
 

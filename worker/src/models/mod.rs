@@ -114,6 +114,13 @@ impl Inputs {
                 "the schema has no [[label]]; add one to define what the model predicts",
             ));
         }
+        if let Some(passthrough) = schema.passthrough().first() {
+            return Err(Error::usage(format!(
+                "a built-in model cannot use the [[passthrough]] column {:?}; remove that section, \
+                 or train with the Python SDK",
+                passthrough.column
+            )));
+        }
         let dims = schema.features().iter().map(|feature| kind.table_dim(feature.dim).into());
         Ok(Self {
             dims: dims.collect(),

@@ -56,7 +56,8 @@ impl<'a> Findings<'a> {
         for (&name, _) in numbers.iter().filter(|entry| !entry.1) {
             empty.push(Input { kind: "number", name, column: Some(name) });
         }
-        let has_input = empty.len() < schema.features().len() + numbers.len();
+        let has_input = empty.len() < schema.features().len() + numbers.len()
+            || !schema.passthrough().is_empty();
         let has_zero_weights = tally.sample_weights.max == 0.0 && options.trains;
         Self { schema, options, tally, constant, empty, has_input, has_zero_weights }
     }

@@ -384,6 +384,7 @@ fn number(values: &Values) -> Section {
 /// Standardizes numbers, after a logarithm if that brings far outliers closer to the mean.
 fn standardize(numbers: &Quantiles) -> Section {
     const OUTLIER_STDS: f64 = 8.0;
+    const SWAMPED_SPREADS: f64 = 1e4;
     let (min, max) = numbers.range().unwrap_or_default();
     let describe = |transform: fn(f64) -> f64| {
         let (mean, std) = numbers.moments(transform);
@@ -391,7 +392,12 @@ fn standardize(numbers: &Quantiles) -> Section {
     };
     let raw = describe(|x| x);
     let log = describe(|x| x.abs().ln_1p().copysign(x));
-    let use_log = !raw.1.is_finite() || (raw.2 > OUTLIER_STDS && log.2 < raw.2);
+    let quartiles = numbers.quantile(0.25).zip(numbers.quantile(0.75));
+    let spread = quartiles.map_or(0.0, |(lower, upper)| upper - lower);
+    // Many copies of one huge value are few deviations from the mean, and yet they would leave the
+    // other values no digits in a 32-bit float.
+    let is_swamped = spread > 0.0 && raw.1 > SWAMPED_SPREADS * spread;
+    let use_log = !raw.1.is_finite() || is_swamped || (raw.2 > OUTLIER_STDS && log.2 < raw.2);
     let (mean, std, _) = if use_log { log } else { raw };
     let std = if std > 0.0 { std } else { 1.0 };
     // Both keep the digits down to the third significant one of `std`.

@@ -228,7 +228,7 @@ impl Files {
     }
 
     /// Selects the columns and the rows of `schema`.
-    fn read_for(self, schema: &Schema) -> Self {
+    pub(crate) fn read_for(self, schema: &Schema) -> Self {
         let condition = schema.condition_id();
         Self { wanted: Some(columns_of(schema)), condition, ..self }
     }

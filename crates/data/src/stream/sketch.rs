@@ -133,6 +133,9 @@ fn row_hashes(encoded: &Encoded) -> Vec<u32> {
             let width = values.len() / encoded.rows();
             values[row * width..][..width].iter().map(|value| u64::from(value.to_bits()))
         });
+        let width = encoded.passthrough.len() / encoded.rows();
+        let texts = encoded.passthrough[row * width..][..width].iter().flatten();
+        let values = values.chain(texts.map(|text| downpour_core::hash::fnv1a(FNV_OFFSET, text)));
         keys.chain(values).fold(FNV_OFFSET, |hash, value| mix64(hash ^ value)) as u32
     };
     (0..encoded.rows()).map(hash).collect()

@@ -167,6 +167,15 @@ impl Paths {
         Ok(files.infer_list_lengths(&schema)?)
     }
 
+    /// Returns a [sample of the numbers](Files::sample_numbers) in these files.
+    ///
+    /// # Errors
+    /// Fails if the files cannot be opened.
+    pub fn sample_numbers(&self, schema: &Schema) -> Result<Vec<f32>> {
+        let files = self.opened().map_or_else(|| self.files(schema), Ok)?;
+        Ok(files.sample_numbers(schema)?)
+    }
+
     /// Lists the files, unless they are open or those of a stream.
     pub(crate) fn list_if_closed(&self, schema: &Schema) -> Result<Option<Listed>> {
         if self.is_stream() || self.opened().is_some() {

@@ -453,6 +453,18 @@ impl<'a> Column<'a> {
         }
     }
 
+    /// Returns the text or bytes of row `i`, to which no rule applies, or `None` for a null.
+    pub(crate) fn stored(&self, i: usize) -> Result<Option<&'a [u8]>, Fault> {
+        match &self.values {
+            _ if self.is_null(i) => Ok(None),
+            Values::Text(text) => Ok(Some(text.get(i))),
+            Values::Dictionary { keys, values } => values.stored(keys[i]),
+            _ => Err("a [[passthrough]] column must have one string or byte string per row; \
+                      convert the column, or use it as a [[key]] or [[number]]"
+                .into()),
+        }
+    }
+
     fn is_missing_number(&self, x: f64, width: Width) -> bool {
         self.rules.missing.numbers.iter().any(|word| width.round(*word) == x)
     }

@@ -13,6 +13,8 @@ pub struct Encoded {
     pub numbers: Vec<f32>,
     /// For each of `numbers`, whether it is the default of a missing value.
     pub missing_numbers: Vec<bool>,
+    /// Text and bytes, row-major with shape `[rows, schema.passthrough().len()]`. A null is `None`.
+    pub passthrough: Vec<Option<Arc<[u8]>>>,
     /// Labels, row-major with shape `[rows, schema.labels().len()]`. A missing label is NaN.
     pub labels: Vec<f32>,
     /// Sample weights, one per row. Empty if the schema has no weight column, in which case every
@@ -214,6 +216,7 @@ impl Encoded {
         }
         self.numbers.truncate(self.rows * schema.numbers().len());
         self.missing_numbers.truncate(self.numbers.len());
+        self.passthrough.truncate(self.rows * schema.passthrough().len());
         self.labels.truncate(self.rows * schema.labels().len());
         self.weights.truncate(self.rows);
         self.users.truncate(self.rows);
@@ -224,6 +227,8 @@ impl Encoded {
         let keys = |keys: &Keys| 4 * (self.rows + keys.weights.len()) + 8 * keys.keys.len();
         self.features.iter().map(keys).sum::<usize>()
             + 4 * (self.numbers.len() + self.labels.len() + self.weights.len())
+            + size_of_val(&self.passthrough[..])
+            + self.passthrough.iter().flatten().map(|value| value.len()).sum::<usize>()
             + size_of_val(&self.users[..])
             + size_of_val(&self.origins[..])
     }
@@ -252,6 +257,7 @@ impl Encoded {
         }
         self.numbers.extend_from_slice(source.rows_in(&source.numbers, &rows));
         self.missing_numbers.extend_from_slice(source.rows_in(&source.missing_numbers, &rows));
+        self.passthrough.extend_from_slice(source.rows_in(&source.passthrough, &rows));
         self.labels.extend_from_slice(source.rows_in(&source.labels, &rows));
         self.weights.extend_from_slice(source.rows_in(&source.weights, &rows));
         self.users.extend_from_slice(source.rows_in(&source.users, &rows));
@@ -288,6 +294,7 @@ impl Encoded {
         }
         reorder(&mut self.numbers, order);
         reorder(&mut self.missing_numbers, order);
+        reorder(&mut self.passthrough, order);
         reorder(&mut self.labels, order);
         reorder(&mut self.weights, order);
         reorder(&mut self.users, order);

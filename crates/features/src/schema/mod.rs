@@ -2,6 +2,7 @@
 
 mod columns;
 mod label;
+mod passthrough;
 mod sampling;
 mod selection;
 mod spec;
@@ -13,6 +14,7 @@ use std::path::Path;
 use downpour_core::model::pattern;
 use downpour_core::model::storage::Storage;
 pub use label::{Label, LabelRule, Objective};
+pub use passthrough::Passthrough;
 pub use sampling::{SamplingCheck, SamplingRate};
 pub use selection::UnusedInputs;
 use spec::Budget;
@@ -20,6 +22,7 @@ pub use spec::{
     BucketSpec, ColumnSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec,
     NumberSpec, Pooling, Setting, Spec, StorageSpec, Transform,
 };
+pub use spec::{Content, PassthroughSpec};
 pub(crate) use target::Target;
 
 use crate::filter::Filter;
@@ -37,6 +40,7 @@ pub struct Schema {
     text_columns: Vec<String>,
     features: Vec<Feature>,
     numbers: Vec<Number>,
+    passthrough: Vec<Passthrough>,
     labels: Vec<Label>,
     label_columns: Vec<String>,
     storage: BTreeMap<String, Storage>,
@@ -211,6 +215,7 @@ impl Schema {
                 }));
             }
         }
+        let passthrough = passthrough::expand(&spec, budget)?;
         for label in &mut spec.labels {
             label.negative_sampling_rate.take_if(|rate| *rate == SamplingRate::ALL);
         }
@@ -241,6 +246,7 @@ impl Schema {
             text_columns,
             features,
             numbers,
+            passthrough,
             labels,
             label_columns,
             storage,
@@ -271,12 +277,13 @@ impl Schema {
         Self::new(spec)
     }
 
-    /// Returns the schema of the rows that a trained model scores. It has no labels, sample weight
-    /// or user column, and encodes a missing number as NaN, so that the caller can count it before
-    /// substituting the [default](Number::default).
+    /// Returns the schema of the rows that a trained model scores. It has no labels, sample weight,
+    /// user column or passthrough columns, and encodes a missing number as NaN, so that the caller
+    /// can count it before substituting the [default](Number::default).
     #[must_use]
     pub fn for_prediction(&self) -> Self {
         let mut spec = Spec {
+            passthrough: Vec::new(),
             labels: Vec::new(),
             weight: None,
             user: None,
@@ -289,6 +296,7 @@ impl Schema {
         Self {
             spec,
             numbers: numbers.collect(),
+            passthrough: Vec::new(),
             labels: Vec::new(),
             target: None,
             condition: None,
@@ -396,6 +404,7 @@ impl Schema {
         }
         let numbers = self.numbers.iter().filter(|number| self.uses_number(number));
         columns.extend(numbers.map(|number| number.column.as_str()));
+        columns.extend(self.passthrough.iter().map(|passthrough| passthrough.column.as_str()));
         columns.extend(self.labels.iter().map(|label| label.column.as_str()));
         columns.extend(self.spec.weight.as_deref());
         columns.extend(self.spec.user.as_deref());

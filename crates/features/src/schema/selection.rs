@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Columns, Feature, Filter, KeySpec, Number, NumberSpec, Schema, Spec};
+use super::{Columns, Feature, Filter, KeySpec, Number, NumberSpec, PassthroughSpec, Schema, Spec};
 use crate::Result;
 
 /// The inputs of a schema that a model does not need, such as a position that only training uses.
@@ -78,6 +78,12 @@ impl Schema {
                 spec.numbers.push(NumberSpec { columns: Columns::One(column), ..number.clone() });
             }
         }
+        let passthrough = self.passthrough.iter().filter(|passthrough| has(&passthrough.column));
+        let passthrough = passthrough.map(|passthrough| PassthroughSpec {
+            columns: Columns::One(passthrough.column.clone()),
+            content: passthrough.content,
+        });
+        spec.passthrough = passthrough.collect();
         let mut crosses = self.features[self.features.len() - spec.crosses.len()..].iter();
         spec.crosses.retain(|_| crosses.next().is_some_and(is_complete));
         spec.buckets.retain(|bucket| has(&bucket.column));

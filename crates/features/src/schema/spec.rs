@@ -40,6 +40,8 @@ pub struct Spec {
     pub crosses: Vec<CrossSpec>,
     #[serde(rename = "number", skip_serializing_if = "Vec::is_empty")]
     pub numbers: Vec<NumberSpec>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub passthrough: Vec<PassthroughSpec>,
     #[serde(rename = "label", skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<LabelSpec>,
     #[serde(rename = "table", skip_serializing_if = "Vec::is_empty")]
@@ -284,6 +286,26 @@ pub enum Transform {
     Raw,
     /// `sign(x) * ln(1 + |x|)`
     Log,
+}
+
+/// Columns of text or bytes that reach the program unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct PassthroughSpec {
+    #[serde(alias = "column")]
+    pub columns: Columns,
+    #[serde(rename = "type")]
+    pub content: Content,
+}
+
+/// What the values of a passthrough column are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Content {
+    /// Valid UTF-8.
+    #[default]
+    Text,
+    Bytes,
 }
 
 /// A prediction target.

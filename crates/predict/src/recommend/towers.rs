@@ -69,6 +69,9 @@ impl<'a> Towers<'a> {
                     let numbers = schema.numbers().iter().take(end).skip(start);
                     columns.extend(numbers.map(|number| number.column.as_str()));
                 }
+                onnx::Source::MissingNumbers => {
+                    columns.extend(schema.numbers().iter().map(|number| number.column.as_str()));
+                }
                 onnx::Source::Argument => {}
             }
         }
