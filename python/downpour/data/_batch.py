@@ -253,9 +253,9 @@ class Batch:
             raise KeyError(f"the schema has no passthrough column {name!r}; it has {names}")
         if len(self._passthrough) != len(self) * len(names):
             raise UsageError(
-                f"this batch lacks the passthrough column {name!r}, because a retriever's negatives "
-                "and its evaluation keep only features and numbers; convert the column to those "
-                "before training"
+                f"this batch lacks the passthrough column {name!r}, because a retriever's "
+                "negatives and its evaluation keep only features and numbers; convert the column "
+                "to those before training"
             )
         values = self._passthrough[names.index(name) :: len(names)]
         if self._passthrough_types[name] == "bytes":
