@@ -209,7 +209,7 @@ def rank_by_user(
     order = known[users[known].argsort()]
     ranking = _native.Ranking(cutoffs)
     for rows in np.split(order, np.flatnonzero(np.diff(users[order])) + 1):
-        ranking.add(scores[rows], np.flatnonzero(labels[rows] > 0).tolist(), ())
+        ranking.add(scores[rows], labels[rows])
     return ranking_report(ranking, "users")
 
 

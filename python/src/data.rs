@@ -243,6 +243,12 @@ impl Schema {
         self.0.labels().iter().map(|label| label.name.as_str()).collect()
     }
 
+    /// Returns the classes of each multiclass label.
+    fn classes(&self) -> BTreeMap<&str, Vec<String>> {
+        let labels = self.0.labels().iter().filter(|label| !label.classes().is_empty());
+        labels.map(|label| (label.name.as_str(), label.classes().to_vec())).collect()
+    }
+
     /// Returns the objective of each label whose settings decide it.
     fn objectives(&self) -> BTreeMap<&str, String> {
         let labels = self.0.labels().iter();

@@ -141,6 +141,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(export::prune_checkpoints, module)?)?;
     module.add_function(wrap_pyfunction!(location::restore_slashes, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;
+    module.add_function(wrap_pyfunction!(metrics::class_metric, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;
     module.add_function(wrap_pyfunction!(spec::option_defaults, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_length, module)?)?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
 use downpour_engine::metrics::{
-    Accuracy, Auc, Calibration, LogLoss, NormalizedEntropy, Rmse, UserAuc, ranks_of,
+    Accuracy, Auc, Calibration, ClassMetrics, LogLoss, NormalizedEntropy, Rmse, UserAuc,
 };
 use downpour_predict::recommend::TiledSearch;
 use pyo3::prelude::*;
@@ -25,10 +25,13 @@ pub(crate) fn metric(
     wait(py, move || {
         let rows = scores.into_iter().zip(labels).zip(weights);
         macro_rules! over_rows {
-            ($metric:ident) => {{
+            ($metric:ident) => {
+                over_rows!($metric, value)
+            };
+            ($metric:ident, $value:ident) => {{
                 let mut metric = $metric::default();
                 rows.for_each(|((score, label), weight)| metric.add(score, label, weight));
-                metric.value()
+                metric.$value()
             }};
         }
         Ok(match (name.as_str(), users) {
@@ -40,11 +43,37 @@ pub(crate) fn metric(
                 metric.value()
             }
             ("auc", _) => over_rows!(Auc),
+            ("average_precision", _) => over_rows!(Auc, average_precision),
             ("log_loss", _) => over_rows!(LogLoss),
             ("normalized_entropy", _) => over_rows!(NormalizedEntropy),
             ("calibration", _) => over_rows!(Calibration),
             ("accuracy", _) => over_rows!(Accuracy),
             _ => over_rows!(Rmse),
+        })
+    })
+}
+
+/// Like [`metric`], for row-major logits of `classes` columns, and labels that index them.
+#[pyfunction]
+pub(crate) fn class_metric(
+    py: Python<'_>,
+    name: String,
+    columns: [FloatsIn<'_>; 3],
+    classes: NonZeroUsize,
+) -> PyResult<Option<f64>> {
+    let [logits, labels, weights] = columns.each_ref().map(to_vec);
+    wait(py, move || {
+        let mut metrics = ClassMetrics::new(classes.get());
+        for ((logits, label), weight) in logits.chunks(classes.get()).zip(labels).zip(weights) {
+            metrics.add(logits, label as usize, weight);
+        }
+        Ok(match name.as_str() {
+            "auc" => metrics.auc(),
+            "average_precision" => metrics.average_precision(),
+            "log_loss" => metrics.log_loss(),
+            "normalized_entropy" => metrics.normalized_entropy(),
+            "accuracy" => metrics.accuracy(),
+            _ => metrics.macro_f1(),
         })
     })
 }
@@ -60,9 +89,9 @@ impl Ranking {
         Self(downpour_engine::metrics::Ranking::at(&cutoffs))
     }
 
-    /// Adds a query. `relevant` and `excluded` are ascending indices of `scores`.
-    fn add(&mut self, scores: FloatsIn<'_>, relevant: Vec<usize>, excluded: Vec<usize>) {
-        self.0.add(&ranks_of(&to_vec(&scores), &relevant, &excluded), 1.0);
+    /// Adds a query, whose items have these scores and grades.
+    fn add(&mut self, scores: FloatsIn<'_>, grades: FloatsIn<'_>) {
+        self.0.add_list(&to_vec(&scores), &to_vec(&grades), 1.0);
     }
 
     /// Adds queries, of which each has the next `lengths` of the `ranks` of relevant items.

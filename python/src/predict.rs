@@ -68,6 +68,12 @@ impl Model {
         outputs.map(|output| (output.name.as_str(), output.width, output.optional)).collect()
     }
 
+    /// Returns the classes of each output that predicts a multiclass label.
+    fn classes(&self) -> BTreeMap<&str, Vec<String>> {
+        let outputs = self.predictor.outputs().iter().filter(|output| !output.classes.is_empty());
+        outputs.map(|output| (output.name.as_str(), output.classes.clone())).collect()
+    }
+
     /// Returns the row-major values of the outputs with these indices. `stream` is the result of
     /// `__arrow_c_stream__`.
     fn predict<'py>(

@@ -12,7 +12,7 @@
 //!
 //! The layers share [`id`] (identifiers and log positions), [`hash`], [`routing`] (key to shard)
 //! and [`sim_bugs`] (the planted bugs of the simulation). [`setting`] words the fixes in the
-//! messages of all libraries.
+//! messages of all libraries, and [`softmax`] turns the logits of classes into probabilities.
 
 // Only `find_bytes`, `instruction_set` and `prefetch` may use unsafe code, and each explains why.
 #![deny(unsafe_code)]
@@ -27,3 +27,4 @@ pub mod routing;
 pub mod setting;
 pub mod sim_bugs;
 pub mod simd;
+pub mod softmax;

@@ -13,7 +13,8 @@ use crate::{Error, Result};
 /// the divisor, like `weight` and `pos_weight` in `torch.nn.BCEWithLogitsLoss`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Targets {
-    /// The targets, as a row-major `[samples, labels]` matrix. All are finite.
+    /// The targets, as a row-major `[samples, labels]` matrix. All are finite. That of a
+    /// multiclass label is the index of the class.
     pub values: Vec<f32>,
     /// The weight of each target. It is 0 for a missing label.
     pub weights: Vec<f32>,
@@ -37,7 +38,7 @@ impl Targets {
             for row in rows {
                 let at = row * width + column;
                 let (value, class_weight) = match (label.objective, batch.labels[at]) {
-                    (Some(Objective::Regression), value) => (value, 1.0),
+                    (Some(Objective::Regression | Objective::Multiclass), value) => (value, 1.0),
                     // a·y·ln p + b·(1 − y)·ln(1 − p) is a scaled cross-entropy of another target.
                     (_, y @ 0.0..=1.0) => {
                         let positive = label.positive_weight * y;
@@ -67,7 +68,8 @@ pub(crate) fn out_of_range(label: &Label, value: f32, batch: &Encoded, row: usiz
     };
     let reason = format!(
         "label {value} is outside [0, 1]; {unlabeled}for this [[label]] in the schema, set \
-         `objective = \"regression\"` to predict the number, or `threshold` to make it binary"
+         `objective = \"regression\"` to predict the number, or `threshold` to make it binary, \
+         or list its values in `classes`"
     );
     let file = origin.split.file.clone();
     let row = row_in_file(&origin.split, origin.row);

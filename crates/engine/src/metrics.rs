@@ -5,6 +5,7 @@
 
 mod auc;
 mod calibration_curve;
+mod classes;
 mod coverage;
 mod pointwise;
 mod ranking;
@@ -12,6 +13,8 @@ mod report;
 
 pub use auc::{Auc, UserAuc};
 pub use calibration_curve::CalibrationPoint;
+pub use classes::ClassMetrics;
+pub(crate) use classes::entropy;
 pub use coverage::Coverage;
 pub use downpour_features::Objective;
 pub use pointwise::{Accuracy, Calibration, LogLoss, NormalizedEntropy, Rmse, log_loss_of_logit};

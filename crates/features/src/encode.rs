@@ -2,6 +2,7 @@
 
 mod bag;
 pub mod canonical;
+pub mod classes;
 pub mod column;
 pub(crate) mod encoded;
 pub mod hash;
@@ -292,18 +293,20 @@ impl<'a> Rows<'a> {
             let words = words.map(Words::new);
             let mut scratch = Scratch::default();
             for i in 0..self.count() {
-                let value = match label.rule {
+                let value = match &label.rule {
                     LabelRule::Number => {
-                        let fix = "; for a label of words, list the positive ones in `positive`";
+                        let fix = "; for a label of words, list the positive ones in `positive`, \
+                                   or all in `classes`";
                         let number = column
                             .number(i)
                             .map_err(|problem| problem.replace(column::NOT_A_NUMBER_FIX, fix));
                         number.and_then(|x| x.map(narrow).transpose())
                     }
                     LabelRule::Above(threshold) => {
-                        column.comparable(i).map(|x| x.map(|x| f32::from(x > threshold)))
+                        column.comparable(i).map(|x| x.map(|x| f32::from(x > *threshold)))
                     }
                     LabelRule::OneOf { .. } => class_of(&words, &column, i, &mut scratch),
+                    LabelRule::Classes(classes) => classes.index_in(&column, i, &mut scratch),
                 };
                 let value = value.map_err(self.fault(i, &label.column))?;
                 if value.is_none() && label.optional == Some(false) {

@@ -18,6 +18,7 @@ pub mod schema;
 mod split;
 
 pub use encode::Encoder;
+pub use encode::classes::Classes;
 pub use encode::encoded::{Encoded, Finished, Keys, Origin};
 pub use encode::hash::Salt;
 pub use error::{Error, Result, did_you_mean};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use downpour_core::softmax::Softmax;
 use downpour_features::{SamplingRate, Spec, UnusedInputs};
 use serde::{Deserialize, Serialize};
 
@@ -184,6 +185,12 @@ pub struct Output {
     pub width: usize,
     /// Whether the graph returns logits, which become probabilities.
     pub sigmoid: bool,
+    /// Whether the graph returns one logit per class, which the softmax turns into probabilities.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub softmax: bool,
+    /// For a multiclass label, the class of each value.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub classes: Vec<String>,
     /// The rate to correct for. Without `sigmoid`, the graph then returns probabilities.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub negative_sampling_rate: Option<SamplingRate>,
@@ -193,10 +200,19 @@ pub struct Output {
 }
 
 impl Output {
-    /// Converts a value of the graph to what users receive.
-    #[must_use]
+    /// Converts one sample's values of the graph to what users receive, and appends them to `out`.
     #[inline]
-    pub fn prediction(&self, value: f32) -> f32 {
+    pub fn predict(&self, values: &[f32], out: &mut Vec<f32>) {
+        if self.softmax {
+            let softmax = Softmax::new(values);
+            out.extend((0..values.len()).map(|class| softmax.probability(class) as f32));
+        } else {
+            out.extend(values.iter().map(|&value| self.prediction(value)));
+        }
+    }
+
+    #[inline]
+    fn prediction(&self, value: f32) -> f32 {
         let rate = self.negative_sampling_rate;
         if !self.sigmoid {
             return rate.map_or(value, |rate| rate.correct_probability(value));

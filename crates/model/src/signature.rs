@@ -36,7 +36,7 @@ pub struct Output {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OutputKind {
-    /// Log-odds, which the sigmoid turns into probabilities.
+    /// Log-odds, which the sigmoid turns into probabilities, or for a multiclass label the softmax.
     Logits,
     /// Probabilities.
     Probabilities,
@@ -80,7 +80,7 @@ impl Signature {
         let mut signature = Self::default();
         for label in schema.labels() {
             let objective = label.objective.unwrap_or_default();
-            let kind = if objective == Objective::Binary { kind } else { OutputKind::Values };
+            let kind = if objective == Objective::Regression { OutputKind::Values } else { kind };
             signature.outputs.insert(label.name.clone(), Output::of_label(&label.name, kind));
             signature.objectives.insert(label.name.clone(), objective);
         }
@@ -148,6 +148,9 @@ impl Signature {
         }
         for output in self.outputs.values_mut() {
             let objective = output.label.as_ref().and_then(|label| self.objectives.get(label));
+            if objective == Some(&Objective::Multiclass) {
+                continue;
+            }
             if let Some(label) = output.binary_label() {
                 self.objectives.insert(label.into(), Objective::Binary);
             } else if objective == Some(&Objective::Regression) {

@@ -97,6 +97,8 @@ impl Builder<'_> {
                 start,
                 width: 1,
                 sigmoid,
+                softmax: false,
+                classes: Vec::new(),
                 negative_sampling_rate: label.negative_sampling_rate,
                 optional: false,
             });

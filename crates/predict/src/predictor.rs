@@ -523,9 +523,11 @@ impl Predictor {
                     "does not have one row per sample",
                 )
             })?;
-            let values =
-                all.chunks(all.len() / rows).flat_map(|row| &row[output.start..][..output.width]);
-            Ok(values.map(|&value| output.prediction(value)).collect())
+            let mut values = Vec::with_capacity(rows * output.width);
+            for row in all.chunks(all.len() / rows) {
+                output.predict(&row[output.start..][..output.width], &mut values);
+            }
+            Ok(values)
         };
         let values = self.outputs().iter().map(select).collect::<Result<_>>()?;
         Ok(Predictions { rows, values })

@@ -130,15 +130,22 @@ async fn describe(
             readiness(ready, json!({"name": name, "ready": ready}))
         }
         (_, Some(ModelRoute { action: "", name, version })) => {
-            let metadata = server.model(&name, &version)?.metadata();
+            let model = server.model(&name, &version)?;
+            let metadata = model.metadata();
             let tensors = |tensors: &[TensorMetadata]| {
                 Vec::from_iter(tensors.iter().map(
                         |tensor| json!({"name": tensor.name, "datatype": tensor.datatype, "shape": tensor.shape}),
                     ))
             };
+            let mut outputs = tensors(&metadata.outputs);
+            for (tensor, output) in outputs.iter_mut().zip(model.predictor.outputs()) {
+                if !output.classes.is_empty() {
+                    tensor["classes"] = json!(output.classes);
+                }
+            }
             ok(json!({
                 "name": metadata.name, "versions": metadata.versions, "platform": metadata.platform,
-                "inputs": tensors(&metadata.inputs), "outputs": tensors(&metadata.outputs),
+                "inputs": tensors(&metadata.inputs), "outputs": outputs,
             }))
         }
         (_, Some(ModelRoute { action: "drift", name, version })) => {

@@ -11,9 +11,10 @@ use crate::{Error, Result, Step};
 /// `outputs` holds logits for binary labels and predictions for regressions.
 ///
 /// # Errors
-/// Fails if `outputs` does not have the shape of [`Step::labels`], or if a binary label is outside
-/// [0, 1].
+/// Fails if `outputs` does not have the shape of [`Step::labels`], if a binary label is outside
+/// [0, 1], or if a label is multiclass.
 pub fn loss(outputs: &Tensor, step: &Step) -> Result<Tensor> {
+    super::refuse_classes(step.schema())?;
     let labels = step.schema().labels();
     let mut shape = vec![step.len() as i64];
     shape.extend((labels.len() != 1).then_some(labels.len() as i64));

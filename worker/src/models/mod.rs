@@ -121,6 +121,7 @@ impl Inputs {
                 passthrough.column
             )));
         }
+        refuse_classes(schema)?;
         let dims = schema.features().iter().map(|feature| kind.table_dim(feature.dim).into());
         Ok(Self {
             dims: dims.collect(),
@@ -132,6 +133,18 @@ impl Inputs {
                 .map(|label| label.objective.unwrap_or_default())
                 .collect(),
         })
+    }
+}
+
+/// The built-in models and their loss have one output per label.
+fn refuse_classes(schema: &Schema) -> Result<()> {
+    match schema.labels().iter().find(|label| !label.classes().is_empty()) {
+        None => Ok(()),
+        Some(label) => Err(Error::usage(format!(
+            "label {:?} has `classes`, which the Rust worker's models and loss do not support; \
+             train a model of the Python package, or make the label binary with `positive`",
+            label.name
+        ))),
     }
 }
 

@@ -4,12 +4,14 @@
 //! Each batch is scored before it is trained, so every score is that of a sample that the model has
 //! not seen (Blum, Kalai and Langford, "Beating the hold-out", COLT 1999).
 
+mod classes;
 mod limits;
 #[cfg(test)]
 mod sampled;
 
 use std::collections::VecDeque;
 
+pub use classes::ClassScorer;
 pub use limits::{CLASS_SAMPLES_MIN, Limits};
 use limits::{Verdict, effective_samples};
 
@@ -51,14 +53,24 @@ impl Finite {
     }
 }
 
-/// Weighted sums over predictions of a binary label.
+/// Converts a term of a sum to multiples of [`RESOLUTION`].
+fn units(term: f64) -> u64 {
+    (term / RESOLUTION + 0.5) as u64
+}
+
+fn bin_of(logit: f64) -> usize {
+    let share = (logit - LOGIT_RANGE.0) / (LOGIT_RANGE.1 - LOGIT_RANGE.0);
+    ((share * BINS as f64) as usize).min(BINS - 1)
+}
+
+/// Weighted sums over predictions of a binary label, or of one with [classes](ClassScorer).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Scores {
     /// The number of samples.
     pub samples: u64,
     /// The sum of the log losses.
     pub loss: u64,
-    /// The sum of the predicted probabilities.
+    /// The sum of the predicted probabilities. It is 0 for a label with classes.
     pub predicted: u64,
     /// Empty, or the weights of the negatives and of the positives for each of the [`BINS`].
     pub bins: Vec<[u64; 2]>,
@@ -82,19 +94,22 @@ impl Scores {
         let loss = odds.ln_1p() - label * logit;
         let weight = f64::from(weight);
         let add = |sum: &mut u64, term: f64| {
-            *sum = sum.saturating_add((term * weight / RESOLUTION + 0.5) as u64);
+            *sum = sum.saturating_add(units(term * weight));
         };
-        self.samples += 1;
-        add(&mut self.loss, loss);
+        self.add_loss(loss, weight);
         add(&mut self.predicted, odds / (1.0 + odds));
         self.bins.resize(BINS, [0; 2]);
-        let share = (logit - LOGIT_RANGE.0) / (LOGIT_RANGE.1 - LOGIT_RANGE.0);
-        let [negatives, positives] = &mut self.bins[((share * BINS as f64) as usize).min(BINS - 1)];
+        let [negatives, positives] = &mut self.bins[bin_of(logit)];
         add(negatives, 1.0 - label);
         add(positives, label);
         for (sum, part) in self.class_squares.iter_mut().zip([1.0 - label, label]) {
             sum.accumulate(weight * weight * part * part);
         }
+    }
+
+    fn add_loss(&mut self, loss: f64, weight: f64) {
+        self.samples += 1;
+        self.loss = self.loss.saturating_add(units(loss * weight));
         for (sum, power) in self.loss_moments.iter_mut().zip([1.0, loss, loss * loss]) {
             sum.accumulate(weight * weight * power);
         }
@@ -138,7 +153,8 @@ impl Scores {
             positives: effective_samples(positives * RESOLUTION, self.class_squares[1].get()),
             log_loss: Finite::new(self.loss as f64 / (negatives + positives)),
             auc: Finite::new(ordered_pairs / (negatives * positives)),
-            calibration: Finite::new(self.predicted as f64 / positives),
+            calibration: Finite::new(self.predicted as f64 / positives)
+                .filter(|_| self.predicted > 0),
         }
     }
 }
@@ -164,7 +180,7 @@ pub struct Window {
     pub positives: u64,
     pub log_loss: Option<Finite>,
     pub auc: Option<Finite>,
-    /// The mean prediction divided by the mean label.
+    /// The mean prediction divided by the mean label, if the label is binary.
     pub calibration: Option<Finite>,
 }
 

@@ -92,7 +92,10 @@ impl<'a> Findings<'a> {
     pub(super) fn summarize(&self) -> String {
         let labels = self.constant.iter().map(|(label, seen)| match seen.range.is_empty() {
             true => format!("label {:?} is missing", label.name),
-            false => format!("label {:?} is always {}", label.name, seen.range.min),
+            false => match label.classes().get(seen.range.min as usize) {
+                Some(class) => format!("label {:?} is always {class:?}", label.name),
+                None => format!("label {:?} is always {}", label.name, seen.range.min),
+            },
         });
         let inputs =
             self.empty.iter().map(|input| format!("{} {:?} is empty", input.kind, input.name));
@@ -218,6 +221,11 @@ fn describe_label(label: &Label, seen: &LabelTally, rows: u64) -> String {
         LabelRule::Above(threshold) => format!(
             "{one_class}; set a `threshold` that only some values of column {column:?} are above, \
              instead of {threshold}"
+        ),
+        LabelRule::Classes(classes) => format!(
+            "label {name:?} has only one class: all {rows} rows are {:?}; check column {column:?} \
+             and which rows the data was selected from",
+            classes.names()[value as usize]
         ),
         LabelRule::Number => {
             let is_class = label.objective != Some(Objective::Regression) && value.fract() == 0.0;

@@ -12,6 +12,8 @@ use super::{ColumnProfile, Kind, Profile, Quantiles, Shape, Values};
 
 /// Integers and times with at most this many distinct values are categories.
 const CATEGORIES_MAX: u64 = 32;
+/// A label of words with more distinct values than this is more likely free text or an ID.
+const CLASSES_MAX: u64 = 200;
 /// Names of label columns, the most likely first.
 const LABEL_NAMES: &str = "label target click clicked is_click y class outcome converted rating";
 /// An integer column whose name ends with one of these words holds IDs or codes.
@@ -445,7 +447,10 @@ fn label<'a>(
             format!("threshold = {:?}\n", min.midpoint(max))
         }
         _ if values.are_numbers() => {
-            note(format!("it is a regression from {min} to {max}; a `threshold` makes it binary"));
+            note(format!(
+                "it is a regression from {min} to {max}; a `threshold` makes it binary, and a list \
+                 of `classes` makes it multiclass"
+            ));
             "objective = \"regression\"\n".into()
         }
         [(common, _), (rare, _)] if values.distinct.count() == 2 + markers.len() as u64 => {
@@ -454,11 +459,15 @@ fn label<'a>(
             note(format!("{positive:?} is the positive class"));
             format!("positive = {}\nnegative = {}\n", list([positive]), list([negative]))
         }
-        [(common, _), ..] if values.distinct_count() <= CATEGORIES_MAX => {
-            note(format!(
-                "a label has two classes, so {common:?} is positive and all others are not"
-            ));
-            format!("positive = {}\n", list([common]))
+        [_, _, ..] if values.distinct_count() <= CLASSES_MAX => {
+            let mut names = Vec::from_iter(classes.iter().map(|&(name, _)| name));
+            names.sort_unstable();
+            let count = names.len();
+            note(format!("it has {count} classes; `positive` in their place makes it binary"));
+            for marker in &markers {
+                note(format!("{marker:?} is taken as a missing value, not as a class"));
+            }
+            format!("classes = {}\n", list(names))
         }
         _ => {
             let reason = "it has neither numbers nor a few classes";

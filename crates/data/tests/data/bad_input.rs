@@ -129,7 +129,7 @@ fn errors_in_byte_ranges_use_file_line_numbers() {
     assert_eq!(
         message(result),
         "in.csv: row 5002, column \"y\": \"x\" is not a number; for a label of words, list the \
-         positive ones in `positive`"
+         positive ones in `positive`, or all in `classes`"
     );
 }
 
@@ -191,7 +191,7 @@ fn invalid_libfm_tokens_are_reported() {
     assert_eq!(
         fm("one 2:1\n"),
         "in.libfm: row 1, column \"label\": \"one\" is not a number; for a label of words, list the \
-         positive ones in `positive`"
+         positive ones in `positive`, or all in `classes`"
     );
     let wrong = schema.replace("\"index\"", "\"idx\"");
     assert!(

@@ -3,7 +3,7 @@ use serde::{Deserialize, Serialize};
 use super::{Coverage, Mean};
 
 /// The number of distinct scores up to which a bounded [`Auc`] is exact.
-const BINS_MAX: usize = 1 << 18;
+pub(super) const BINS_MAX: usize = 1 << 18;
 
 /// Area under the ROC curve: the probability that a positive sample scores higher than a negative
 /// one, with ties counting as one half.
@@ -15,7 +15,7 @@ pub struct Auc {
     bins: Vec<(u32, [f64; 2])>,
     /// The number of low bits that the scores have lost.
     shift: u32,
-    is_bounded: bool,
+    bins_max: Option<usize>,
 }
 
 /// The mean of per-user AUCs (GAUC), weighted by each user's total sample weight. Users with only
@@ -37,7 +37,11 @@ impl Auc {
     /// of their low bits as it must. The result does not depend on the order of the samples.
     #[must_use]
     pub fn bounded() -> Self {
-        Self { is_bounded: true, ..Self::default() }
+        Self::with_bins(BINS_MAX)
+    }
+
+    pub(super) fn with_bins(bins_max: usize) -> Self {
+        Self { bins_max: Some(bins_max), ..Self::default() }
     }
 
     /// Adds a sample. A label above 0.5 is positive.
@@ -48,7 +52,7 @@ impl Auc {
         let mut weights = [0.0; 2];
         weights[usize::from(label > 0.5)] = weight.into();
         self.bins.push((ordered >> self.shift, weights));
-        if self.is_bounded && self.bins.len() >= 2 * BINS_MAX {
+        if self.bins_max.is_some_and(|bins_max| self.bins.len() >= 2 * bins_max) {
             self.compact();
         }
     }
@@ -59,6 +63,25 @@ impl Auc {
         let mut all = self.clone();
         all.compact();
         area_of(all.bins.into_iter().map(|(_, weights)| weights))
+    }
+
+    /// Returns the mean, over the positive samples, of the precision among all samples that score
+    /// at least as high. It is `None` unless both classes have positive weight.
+    #[must_use]
+    pub fn average_precision(&self) -> Option<f64> {
+        let mut all = self.clone();
+        all.compact();
+        let mut positive = 0.0;
+        let mut negative = 0.0;
+        let mut precision = Mean::default();
+        for (_, [tied_negative, tied_positive]) in all.bins.into_iter().rev() {
+            positive += tied_positive;
+            negative += tied_negative;
+            if tied_positive > 0.0 {
+                precision.add(positive / (positive + negative), tied_positive);
+            }
+        }
+        precision.value().filter(|_| negative > 0.0)
     }
 
     pub(super) fn merge(&mut self, mut other: Self) {
@@ -78,7 +101,7 @@ impl Auc {
                 }
                 score == kept
             });
-            if !self.is_bounded || self.bins.len() <= BINS_MAX {
+            if self.bins_max.is_none_or(|bins_max| self.bins.len() <= bins_max) {
                 return;
             }
             self.coarsen(self.shift + 1);

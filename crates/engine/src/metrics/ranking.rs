@@ -8,8 +8,7 @@ use super::{Coverage, Mean};
 ///
 /// - HR is 1 if L contains any item of R, and 0 otherwise.
 /// - Recall is |L ∩ R| / |R|.
-/// - NDCG is Σ 1/log2(position + 1) over the hits, divided by its value for min(|R|, k) hits on
-///   top.
+/// - NDCG is Σ grade/log2(position + 1) over the hits, divided by its value for the best order.
 ///
 /// Each metric is the weighted mean over users. Users without relevant items are excluded.
 #[derive(Clone, Debug)]
@@ -42,22 +41,40 @@ impl Ranking {
     }
 
     /// Adds a user. `ranks` holds the rank of each relevant item in the full catalog, where 0 is
-    /// best.
+    /// best. All these items have the grade 1.
     pub fn add(&mut self, ranks: &[usize], weight: f32) {
-        if ranks.is_empty() {
+        self.add_graded(&Vec::from_iter(ranks.iter().map(|&rank| (rank, 1.0))), weight);
+    }
+
+    /// Adds a user whose items have these scores and grades. An item is relevant if its grade is
+    /// above 0. Of two items with the same score, the one with the lower grade comes first.
+    pub fn add_list(&mut self, scores: &[f32], grades: &[f32], weight: f32) {
+        // The sum turns -0 into 0.
+        let scores = scores.iter().map(|score| score + 0.0);
+        let mut items = Vec::from_iter(scores.zip(grades.iter().copied().map(f64::from)));
+        items.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then(a.1.total_cmp(&b.1)));
+        let ranked = items.into_iter().map(|(_, grade)| grade).enumerate();
+        self.add_graded(&Vec::from_iter(ranked.filter(|&(_, grade)| grade > 0.0)), weight);
+    }
+
+    /// Takes the rank and the grade of each relevant item.
+    fn add_graded(&mut self, relevant: &[(usize, f64)], weight: f32) {
+        if relevant.is_empty() {
             return self.users.leave_out("no_relevant_item");
         }
         if weight == 0.0 {
             return self.users.leave_out("zero_weight");
         }
         self.users.covered += 1;
+        let mut best = Vec::from_iter(relevant.iter().map(|&(_, grade)| grade));
+        best.sort_unstable_by(|a, b| b.total_cmp(a));
         for (k, [hit_rate, ndcg, recall]) in &mut self.at {
-            let hits: Vec<usize> = ranks.iter().copied().filter(|rank| rank < k).collect();
-            let gain: f64 = hits.iter().map(|&rank| gain(rank)).sum();
-            let ideal: f64 = (0..ranks.len().min(*k)).map(self::gain).sum();
+            let hits = Vec::from_iter(relevant.iter().copied().filter(|(rank, _)| *rank < *k));
+            let gain: f64 = hits.iter().copied().map(discounted).sum();
+            let ideal: f64 = best.iter().copied().enumerate().take(*k).map(discounted).sum();
             hit_rate.add(f64::from(!hits.is_empty()), weight.into());
             ndcg.add(gain / ideal, weight.into());
-            recall.add(hits.len() as f64 / ranks.len() as f64, weight.into());
+            recall.add(hits.len() as f64 / relevant.len() as f64, weight.into());
         }
     }
 
@@ -95,8 +112,8 @@ impl Ranking {
     }
 }
 
-fn gain(rank: usize) -> f64 {
-    1.0 / (rank as f64 + 2.0).log2()
+fn discounted((rank, grade): (usize, f64)) -> f64 {
+    grade / (rank as f64 + 2.0).log2()
 }
 
 /// Returns the zero-based ranks of the `relevant` indices of `scores`, best first, without the

@@ -10,12 +10,16 @@ use serde::{Deserialize, Serialize};
 
 use super::calibration_curve::{CalibrationCurve, CalibrationPoint};
 use super::{
-    Accuracy, Auc, Calibration, Coverage, LogLoss, NormalizedEntropy, Objective, Rmse, UserAuc,
+    Accuracy, Auc, Calibration, ClassMetrics, Coverage, LogLoss, NormalizedEntropy, Objective,
+    Rmse, UserAuc,
 };
 use crate::{Error, Result};
 
 /// The group AUC keeps every row of its users, so larger data is represented by a sample of users.
 const USER_ROWS_MAX: u64 = 1 << 23;
+
+const NO_ROWS: &str = "no row has the label and a positive weight";
+const ONE_CLASS: &str = "only one class occurs";
 
 /// The result of an evaluation. All metrics are weighted by the sample weights, if there are any.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -48,16 +52,20 @@ pub struct Report {
 /// class occurs, and its entry in `coverage` then gives the reason.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Scores {
-    /// Area under the ROC curve.
+    /// Area under the ROC curve. With many classes, the mean of each one's against the rest.
     pub auc: Option<f64>,
-    /// Mean binary cross-entropy.
+    /// See [`Auc::average_precision`]. With many classes, a mean as for `auc`.
+    pub average_precision: Option<f64>,
+    /// Mean cross-entropy.
     pub logloss: Option<f64>,
     /// See [`NormalizedEntropy`].
     pub normalized_entropy: Option<f64>,
     /// See [`Calibration`].
     pub calibration: Option<f64>,
-    /// Fraction of samples classified correctly at a probability threshold of 0.5.
+    /// Fraction of samples whose class is predicted as the most probable one.
     pub accuracy: Option<f64>,
+    /// See [`ClassMetrics::macro_f1`]. Requires a multiclass label.
+    pub macro_f1: Option<f64>,
     /// Mean per-user AUC (GAUC). Requires a user column.
     pub user_auc: Option<f64>,
     /// Root mean squared error of the predicted probability for binary labels, or of the raw
@@ -90,11 +98,13 @@ impl Scorer {
         let labels = schema.labels().iter().map(|label| {
             let objective = label.objective.or(default);
             let rate = label.negative_sampling_rate;
+            let count = label.classes().len();
             (
                 label.name.clone(),
                 Accumulator {
                     objective,
                     rate,
+                    classes: (count > 0).then(|| ClassMetrics::bounded(count)),
                     auc: Auc::bounded(),
                     user_stride: 1,
                     ..Accumulator::default()
@@ -150,7 +160,10 @@ impl Scorer {
 
     /// Returns the state for [`Scorer::merge`], which is JSON that is compressed with zstd.
     pub(crate) fn into_bytes(mut self) -> Vec<u8> {
-        self.labels.iter_mut().for_each(|(_, metrics)| metrics.auc.compact());
+        for (_, metrics) in &mut self.labels {
+            metrics.auc.compact();
+            metrics.classes.iter_mut().for_each(ClassMetrics::compact);
+        }
         let json = serde_json::to_vec(&self).expect("metrics serialize to JSON");
         zstd::bulk::compress(&json, 1).expect("compressing in memory succeeds")
     }
@@ -167,24 +180,41 @@ impl Scorer {
         Ok(())
     }
 
-    /// Adds the model's output for `batch`, a row-major `[samples, labels]` matrix of logits or
-    /// predictions.
+    /// Adds the model's output for `batch`, a row-major matrix of logits or predictions. A row has
+    /// one column for each label, or for each class of a multiclass label.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Usage`] if `logits` has the wrong length or a value that is not finite.
     pub fn add(&mut self, batch: &Encoded, logits: &[f32]) -> Result<()> {
-        if logits.len() != batch.rows() * self.labels.len() {
+        let width: usize = self.labels.iter().map(|(_, metrics)| metrics.width()).sum();
+        if logits.len() != batch.rows() * width {
+            let columns = if width == self.labels.len() { "labels" } else { "labels and classes" };
             return Err(Error::usage(format!(
-                "the model returned {} values for {} samples with {} labels",
+                "the model returned {} values for {} samples with {width} {columns}",
                 logits.len(),
                 batch.rows(),
-                self.labels.len()
+            )));
+        }
+        if let Some(output) = logits.iter().find(|output| !output.is_finite()) {
+            let rows = describe_rows(batch);
+            return Err(Error::usage(format!(
+                "the model returned {output} for a sample in {rows}"
             )));
         }
         self.samples += batch.rows() as u64;
-        let mut labels = self.labels.iter_mut().enumerate();
-        labels.try_for_each(|(label, (_, metrics))| metrics.add(batch, label, logits))
+        let labels = self.labels.len();
+        let mut start = 0;
+        for (label, (_, metrics)) in self.labels.iter_mut().enumerate() {
+            let end = start + metrics.width();
+            for (row, outputs) in logits.chunks(width).enumerate() {
+                let target = batch.labels[row * labels + label];
+                let weight = batch.weights.get(row).copied().unwrap_or(1.0);
+                metrics.add(&outputs[start..end], target, weight, batch.users.get(row).copied());
+            }
+            start = end;
+        }
+        Ok(())
     }
 
     /// Returns the metrics of all batches added so far.
@@ -225,6 +255,8 @@ struct Accumulator {
     covered_rows: u64,
     unlabeled_rows: u64,
     weightless_rows: u64,
+    /// The metrics of a multiclass label, which uses none of those below.
+    classes: Option<ClassMetrics>,
     auc: Auc,
     user_auc: UserAuc,
     /// The group AUC covers one in this many users.
@@ -243,52 +275,58 @@ struct Accumulator {
 }
 
 impl Accumulator {
-    fn add(&mut self, batch: &Encoded, label: usize, logits: &[f32]) -> Result<()> {
-        let width = batch.labels.len() / batch.rows().max(1);
-        for i in 0..batch.rows() {
-            let output = logits[i * width + label];
-            let target = batch.labels[i * width + label];
-            if !output.is_finite() {
-                let rows = describe_rows(batch);
-                return Err(Error::usage(format!(
-                    "the model returned {output} for a sample in {rows}"
-                )));
-            }
-            // The AUC ranks the uncorrected scores, because rounding could tie the corrected ones.
-            let score = if self.is_probability { logit_of(output) } else { output };
-            let logit = self.rate.map_or(score, |rate| rate.correct_logit(score));
-            let mut weight = batch.weights.get(i).copied().unwrap_or(1.0);
-            if let Some(rate) = self.rate.filter(|_| self.is_sampled) {
-                weight *= rate.weight(target);
-            }
-            if let Some(&user) = batch.users.get(i)
-                && mix64(user).is_multiple_of(self.user_stride)
-            {
-                // Adding a row that is left out with weight 0 still counts its user.
-                self.user_auc.add(user, score, target, if target.is_nan() { 0.0 } else { weight });
-            }
-            if target.is_nan() || weight == 0.0 {
-                self.unlabeled_rows += u64::from(target.is_nan());
-                self.weightless_rows += u64::from(!target.is_nan());
-                continue;
-            }
-            self.covered_rows += 1;
-            let probability = 1.0 / (1.0 + (-logit).exp());
-            self.has_soft_labels |= target > 0.0 && target < 1.0;
-            self.has_out_of_range_labels |= !(0.0..=1.0).contains(&target);
-            if let Some(rate) = self.rate {
-                self.sampling_check.add(rate, probability, target);
-            }
-            self.auc.add(score, target, weight);
-            self.normalized_entropy.add(logit, target, weight);
-            self.calibration.add(logit, target, weight);
-            self.curve.add(logit, target, weight);
-            self.log_loss.add(logit, target, weight);
-            self.accuracy.add(logit, target, weight);
-            self.rmse_of_probability.add(probability, target, weight);
-            self.rmse.add(output, target, weight);
+    /// Returns the number of the model's results per sample.
+    fn width(&self) -> usize {
+        self.classes.as_ref().map_or(1, ClassMetrics::count)
+    }
+
+    /// Adds one sample, with its [`Accumulator::width`] outputs.
+    fn add(&mut self, outputs: &[f32], target: f32, mut weight: f32, user: Option<u64>) {
+        if let Some(rate) = self.rate.filter(|_| self.is_sampled) {
+            weight *= rate.weight(target);
         }
-        Ok(())
+        let is_covered = !target.is_nan() && weight != 0.0;
+        self.covered_rows += u64::from(is_covered);
+        self.unlabeled_rows += u64::from(target.is_nan());
+        self.weightless_rows += u64::from(!is_covered && !target.is_nan());
+        // A row that is left out gets the weight 0, with which it still counts its user.
+        let weight = if is_covered { weight } else { 0.0 };
+        match &mut self.classes {
+            None => self.add_number(outputs[0], target, weight, user),
+            Some(_) if !is_covered => {}
+            Some(classes) if self.is_probability => {
+                let logits = outputs.iter().map(|output| output.max(f32::MIN_POSITIVE).ln());
+                classes.add(&Vec::from_iter(logits), target as usize, weight);
+            }
+            Some(classes) => classes.add(outputs, target as usize, weight),
+        }
+    }
+
+    /// Adds a sample of a binary label or of a regression.
+    fn add_number(&mut self, output: f32, target: f32, weight: f32, user: Option<u64>) {
+        // The AUC ranks the uncorrected scores, because rounding could tie the corrected ones.
+        let score = if self.is_probability { logit_of(output) } else { output };
+        let logit = self.rate.map_or(score, |rate| rate.correct_logit(score));
+        if let Some(user) = user.filter(|&user| mix64(user).is_multiple_of(self.user_stride)) {
+            self.user_auc.add(user, score, target, weight);
+        }
+        if weight == 0.0 {
+            return;
+        }
+        let probability = 1.0 / (1.0 + (-logit).exp());
+        self.has_soft_labels |= target > 0.0 && target < 1.0;
+        self.has_out_of_range_labels |= !(0.0..=1.0).contains(&target);
+        if let Some(rate) = self.rate {
+            self.sampling_check.add(rate, probability, target);
+        }
+        self.auc.add(score, target, weight);
+        self.normalized_entropy.add(logit, target, weight);
+        self.calibration.add(logit, target, weight);
+        self.curve.add(logit, target, weight);
+        self.log_loss.add(logit, target, weight);
+        self.accuracy.add(logit, target, weight);
+        self.rmse_of_probability.add(probability, target, weight);
+        self.rmse.add(output, target, weight);
     }
 
     fn merge(&mut self, other: Self) {
@@ -298,6 +336,9 @@ impl Accumulator {
         self.covered_rows += other.covered_rows;
         self.unlabeled_rows += other.unlabeled_rows;
         self.weightless_rows += other.weightless_rows;
+        if let Some((classes, added)) = self.classes.as_mut().zip(other.classes) {
+            classes.merge(added);
+        }
         self.auc.merge(other.auc);
         self.user_auc.merge(other.user_auc);
         self.log_loss.merge(other.log_loss);
@@ -331,14 +372,46 @@ impl Accumulator {
         Some(format!("{evidence}; for valid metrics, {fix}"))
     }
 
+    fn class_scores(&self, classes: &ClassMetrics) -> Scores {
+        let undefined = if self.covered_rows == 0 { NO_ROWS } else { ONE_CLASS };
+        let binary_only =
+            Coverage { undefined: Some("the label is multiclass"), ..Coverage::of("rows") };
+        let mut coverage = BTreeMap::from([
+            ("calibration", binary_only.clone()),
+            ("rmse", binary_only.clone()),
+            ("user_auc", Coverage { unit: "users", ..binary_only }),
+        ]);
+        let mut metric = |name, value: Option<f64>| {
+            let undefined = value.is_none().then_some(undefined);
+            coverage.insert(name, Coverage { undefined, ..self.coverage() });
+            value
+        };
+        Scores {
+            auc: metric("auc", classes.auc()),
+            average_precision: metric("average_precision", classes.average_precision()),
+            logloss: metric("logloss", classes.log_loss()),
+            normalized_entropy: metric("normalized_entropy", classes.normalized_entropy()),
+            accuracy: metric("accuracy", classes.accuracy()),
+            macro_f1: metric("macro_f1", classes.macro_f1()),
+            calibration: None,
+            calibration_curve: Vec::new(),
+            user_auc: None,
+            rmse: None,
+            coverage,
+        }
+    }
+
     fn scores(&self) -> Scores {
+        if let Some(classes) = &self.classes {
+            return self.class_scores(classes);
+        }
         let is_regression = match self.objective {
             Some(objective) => objective == Objective::Regression,
             None => self.has_out_of_range_labels || self.has_soft_labels,
         };
         // The reasons for which there are no valid labels, no probabilities and no classes.
         let invalid = match self.covered_rows {
-            0 => Some("no row has the label and a positive weight"),
+            0 => Some(NO_ROWS),
             _ => (!is_regression && self.has_out_of_range_labels)
                 .then_some("the objective is binary, but some labels are outside [0, 1]"),
         };
@@ -360,7 +433,7 @@ impl Accumulator {
         let auc = self.auc.value();
         let entropy = self.normalized_entropy.value();
         let calibration = self.calibration.value();
-        let one_class = |value: Option<f64>| value.is_none().then_some("only one class occurs");
+        let one_class = |value: Option<f64>| value.is_none().then_some(ONE_CLASS);
         let no_auc = no_classes.or_else(|| one_class(auc));
         let no_entropy = no_probabilities.or_else(|| one_class(entropy));
         let no_calibration = no_probabilities.or_else(|| one_class(calibration));
@@ -370,6 +443,18 @@ impl Accumulator {
         let rmse = if is_regression { &self.rmse } else { &self.rmse_of_probability };
         Scores {
             auc: metric("auc", auc, rows, no_auc),
+            average_precision: metric(
+                "average_precision",
+                self.auc.average_precision(),
+                rows,
+                no_auc,
+            ),
+            macro_f1: metric(
+                "macro_f1",
+                None,
+                &Coverage::of("rows"),
+                Some("the label is not multiclass"),
+            ),
             normalized_entropy: metric("normalized_entropy", entropy, rows, no_entropy),
             calibration: metric("calibration", calibration, rows, no_calibration),
             logloss: metric("logloss", self.log_loss.value(), rows, no_probabilities),

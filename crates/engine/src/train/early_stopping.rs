@@ -100,6 +100,7 @@ impl FromStr for Monitor {
             Some((metric, "min")) => (metric, false),
             _ => match text.rsplit('.').next().and_then(|name| name.split('@').next()) {
                 Some("auc" | "user_auc" | "accuracy" | "ndcg" | "hr" | "recall") => (text, true),
+                Some("average_precision" | "macro_f1") => (text, true),
                 Some("logloss" | "normalized_entropy" | "rmse" | "loss") => (text, false),
                 Some("calibration") => {
                     return Err("calibration is best at 1, which even a constant prediction \
@@ -108,9 +109,9 @@ impl FromStr for Monitor {
                 }
                 _ => {
                     return Err(format!(
-                        "unknown metric {text:?}; use auc, user_auc, accuracy, logloss, rmse, \
-                         normalized_entropy, ndcg@K, hr@K or recall@K, or add :max or :min to \
-                         another name"
+                        "unknown metric {text:?}; use auc, user_auc, average_precision, accuracy, \
+                         macro_f1, logloss, rmse, normalized_entropy, ndcg@K, hr@K or recall@K, \
+                         or add :max or :min to another name"
                     ));
                 }
             },

@@ -10,7 +10,7 @@ use std::f64::consts::LN_2;
 use downpour_data::{LabelUse, LargeValues};
 use downpour_features::{Encoded, Label, Objective};
 
-use crate::metrics::Report;
+use crate::metrics::{Report, entropy};
 
 /// The loss is far too high at this multiple, or at the lower one if large values explain it.
 const FACTOR: f64 = 3.0;
@@ -32,15 +32,21 @@ const CUSTOM_MAGNITUDE_MIN: f32 = 1000.0;
 const GRADIENT_NORM_MIN: f64 = 100.0;
 
 /// The weighted moments of one label.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Moments {
     weight: f64,
     sum: f64,
     squares: f64,
     is_out_of_range: bool,
+    /// The weight of each class of a multiclass label.
+    class_weights: Vec<f64>,
 }
 
 impl Moments {
+    fn of(label: &Label) -> Self {
+        Self { class_weights: vec![0.0; label.classes().len()], ..Self::default() }
+    }
+
     fn add(&mut self, batch: &Encoded, label: usize, width: usize) {
         for (row, labels) in batch.labels.chunks(width).enumerate() {
             let y = f64::from(labels[label]);
@@ -51,12 +57,17 @@ impl Moments {
                 self.sum += weight * y;
                 self.squares += weight * y * y;
                 self.is_out_of_range |= !(0.0..=1.0).contains(&y);
+                if let Some(sum) = self.class_weights.get_mut(y as usize) {
+                    *sum += weight;
+                }
             }
         }
     }
 
-    fn plus(self, other: Self) -> Self {
+    fn plus(self, other: &Self) -> Self {
+        let class_weights = self.class_weights.iter().zip(&other.class_weights);
         Self {
+            class_weights: class_weights.map(|(own, added)| own + added).collect(),
             weight: self.weight + other.weight,
             sum: self.sum + other.sum,
             squares: self.squares + other.squares,
@@ -64,15 +75,18 @@ impl Moments {
         }
     }
 
-    fn is_regression(self, label: &Label) -> bool {
+    fn is_regression(&self, label: &Label) -> bool {
         label.objective.map_or(self.is_out_of_range, |objective| objective == Objective::Regression)
     }
 
     /// Returns the mean losses of predicting 0 and of the best constant. `classes` has the weights
     /// of the positive and the negative class, or is `None` for a regression.
-    fn baselines(self, classes: Option<[f32; 2]>) -> (f64, f64) {
+    fn baselines(&self, classes: Option<[f32; 2]>) -> (f64, f64) {
         if self.weight <= 0.0 {
             return (0.0, 0.0);
+        }
+        if !self.class_weights.is_empty() {
+            return ((self.class_weights.len() as f64).ln(), entropy(&self.class_weights));
         }
         let mean = self.sum / self.weight;
         let squares = self.squares / self.weight;
@@ -87,7 +101,7 @@ impl Moments {
     }
 
     /// Like [`Moments::baselines`], for the label's share of the training loss.
-    fn training_baselines(self, label: &Label) -> (f64, f64) {
+    fn training_baselines(&self, label: &Label) -> (f64, f64) {
         let classes = [label.positive_weight, label.negative_weight];
         let (zero, constant) = self.baselines((!self.is_regression(label)).then_some(classes));
         (zero * f64::from(label.loss_weight), constant * f64::from(label.loss_weight))
@@ -136,7 +150,7 @@ impl LossCheck {
     pub(crate) fn new(labels: &[Label], label_use: LabelUse) -> Self {
         let labels = labels.iter().filter(|_| label_use != LabelUse::Ignored);
         Self {
-            labels: labels.map(|label| (label.clone(), Moments::default())).collect(),
+            labels: labels.map(|label| (label.clone(), Moments::of(label))).collect(),
             is_custom: label_use != LabelUse::SchemaLoss,
             ..Self::default()
         }
@@ -168,7 +182,7 @@ impl LossCheck {
         let mut zero = 0.0;
         let mut moments = Vec::with_capacity(self.labels.len());
         for (at, (label, all)) in self.labels.iter().enumerate() {
-            let mut own = Moments { is_out_of_range: all.is_out_of_range, ..Moments::default() };
+            let mut own = Moments { is_out_of_range: all.is_out_of_range, ..Moments::of(label) };
             own.add(batch, at, self.labels.len());
             zero += own.training_baselines(label).0;
             moments.push(own);
@@ -256,8 +270,8 @@ impl LossCheck {
             return None;
         }
         let constants = self.labels.iter().enumerate().map(|(at, (label, _))| {
-            let steps = self.last_steps().map(|(_, moments)| moments[at]);
-            steps.fold(Moments::default(), Moments::plus).training_baselines(label).1
+            let steps = self.last_steps().map(|(_, moments)| &moments[at]);
+            steps.fold(Moments::of(label), Moments::plus).training_baselines(label).1
         });
         // The loss divides the sample weights by the mean of the job, not that of these steps.
         let scale = recent.weight / recent.rows;

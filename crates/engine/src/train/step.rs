@@ -473,11 +473,12 @@ impl Step {
     }
 
     /// Returns true if the model's results for this batch should go to [`super::Steps::score`]: it
-    /// comes from a stream, the model has not seen it, and its first label is no regression.
+    /// comes from a stream, the model has not seen it, and its first label is binary.
     #[must_use]
     pub fn wants_scores(&self) -> bool {
         let label = self.layout.schema.labels().first();
-        self.is_scored && label.is_some_and(|label| label.objective != Some(Objective::Regression))
+        let objective = label.map(|label| label.objective.unwrap_or_default());
+        self.is_scored && objective == Some(Objective::Binary)
     }
 
     /// Returns the number of the batch, which rises by 1 with each. A batch that is trained again,

@@ -44,7 +44,7 @@ impl Rules {
 /// A list of words from the schema, such as `missing` or `positive`, prepared for matching.
 #[derive(Clone, Debug)]
 pub struct Words {
-    texts: Vec<Vec<u8>>,
+    pub(crate) texts: Vec<Vec<u8>>,
     /// The words that are numbers.
     pub(crate) numbers: Vec<f64>,
 }

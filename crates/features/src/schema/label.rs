@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{LabelSpec, SamplingRate};
-use crate::{Error, Result};
+use crate::{Classes, Error, Result};
 
 /// One column of the label matrix.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,6 +35,8 @@ pub enum LabelRule {
     /// 1 if the value is in `positive`, otherwise 0. If `negative` is not empty, a value in neither
     /// list is an error.
     OneOf { positive: Vec<String>, negative: Vec<String> },
+    /// The index of the value among the classes. Any other value is an error.
+    Classes(Classes),
 }
 
 /// The loss function of a label.
@@ -46,6 +48,8 @@ pub enum Objective {
     Binary,
     /// Mean squared error.
     Regression,
+    /// Cross-entropy of the softmax of one logit per class. A label with `classes` has it.
+    Multiclass,
 }
 
 impl Objective {
@@ -55,13 +59,15 @@ impl Objective {
         match self {
             Objective::Binary => "binary",
             Objective::Regression => "regression",
+            Objective::Multiclass => "multiclass",
         }
     }
 
     /// Looks up an objective by name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        [Objective::Binary, Objective::Regression].into_iter().find(|known| known.name() == name)
+        let all = [Objective::Binary, Objective::Regression, Objective::Multiclass];
+        all.into_iter().find(|known| known.name() == name)
     }
 }
 
@@ -74,16 +80,29 @@ impl Label {
         self.objective.or_else(|| has_classes.then_some(Objective::Binary))
     }
 
+    /// Returns the classes of a multiclass label. Any other label has none.
+    #[must_use]
+    pub fn classes(&self) -> &[String] {
+        match &self.rule {
+            LabelRule::Classes(classes) => classes.names(),
+            _ => &[],
+        }
+    }
+
     pub(super) fn new(spec: &LabelSpec) -> Result<Self> {
         let name = spec.name.clone().unwrap_or_else(|| spec.column.clone());
         let invalid = |problem: &str| Error::schema(format!("label {name:?}: {problem}"));
+        let classes = classes(spec).map_err(|problem| invalid(&problem))?;
+        let mut objective = classes.as_ref().map(|_| Objective::Multiclass).or(spec.objective);
         let rule = match (spec.threshold, spec.positive.is_empty()) {
             (Some(threshold), true) if threshold.is_finite() => LabelRule::Above(threshold),
             (None, false) => LabelRule::OneOf {
                 positive: spec.positive.clone(),
                 negative: spec.negative.clone(),
             },
-            (None, true) if spec.negative.is_empty() => LabelRule::Number,
+            (None, true) if spec.negative.is_empty() => {
+                classes.map_or(LabelRule::Number, LabelRule::Classes)
+            }
             _ => {
                 return Err(invalid(
                     "set either a finite `threshold`, or `positive` (and optionally `negative`), \
@@ -103,7 +122,6 @@ impl Label {
             Some(weight) if weight.is_finite() && weight > 0.0 => Ok(weight),
             Some(_) => Err(invalid(&format!("`{option}` must be finite and above 0"))),
         };
-        let mut objective = spec.objective;
         if spec.negative_sampling_rate.is_some() {
             if objective.replace(Objective::Binary) == Some(Objective::Regression) {
                 return Err(invalid(
@@ -129,4 +147,30 @@ impl Label {
             optional: spec.optional,
         })
     }
+}
+
+/// Returns the classes of a multiclass label, whose other settings must suit them.
+fn classes(spec: &LabelSpec) -> std::result::Result<Option<Classes>, String> {
+    if spec.classes.is_empty() {
+        return match spec.objective {
+            Some(Objective::Multiclass) => {
+                Err("a multiclass label needs its values; list them in `classes`".into())
+            }
+            _ => Ok(None),
+        };
+    }
+    let reweigh = ", and give the rows a `weight` column instead";
+    let conflicts = [
+        ("objective", spec.objective.is_some_and(|named| named != Objective::Multiclass), ""),
+        ("threshold", spec.threshold.is_some(), ""),
+        ("positive", !spec.positive.is_empty(), ""),
+        ("negative", !spec.negative.is_empty(), ""),
+        ("positive_weight", spec.positive_weight.is_some(), reweigh),
+        ("negative_weight", spec.negative_weight.is_some(), reweigh),
+        ("negative_sampling_rate", spec.negative_sampling_rate.is_some(), reweigh),
+    ];
+    if let Some((setting, _, fix)) = conflicts.into_iter().find(|&(_, is_set, _)| is_set) {
+        return Err(format!("`{setting}` does not suit a label with `classes`; remove it{fix}"));
+    }
+    Classes::new(&spec.classes).map(Some)
 }

@@ -271,7 +271,7 @@ impl Schema {
     /// Fails if a label with class weights would become a regression.
     pub fn with_default_objective(&self, objective: Objective) -> Result<Self> {
         let mut spec = self.spec.clone();
-        for label in &mut spec.labels {
+        for label in spec.labels.iter_mut().filter(|label| label.classes.is_empty()) {
             label.objective.get_or_insert(objective);
         }
         Self::new(spec)

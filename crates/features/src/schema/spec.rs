@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{Error, Objective, Result, SamplingRate};
 
@@ -322,6 +322,9 @@ pub struct LabelSpec {
     /// Strings that map to 0. If set, a string that is neither positive nor negative is an error.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub negative: Vec<String>,
+    /// The values of a label with many classes. Each maps to its index, and any other is an error.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "class_names")]
+    pub classes: Vec<String>,
     /// Numbers above this threshold map to 1, and all others to 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threshold: Option<f64>,
@@ -344,6 +347,21 @@ pub struct LabelSpec {
     /// label. A row may lack all labels only if all are optional.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub optional: Option<bool>,
+}
+
+/// Reads whole numbers as their text, so that a schema is the same with either spelling.
+fn class_names<'de, D: Deserializer<'de>>(from: D) -> std::result::Result<Vec<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "a class must be a string or a whole number")]
+    enum Class {
+        Number(i64),
+        Text(String),
+    }
+    let names = Vec::<Class>::deserialize(from)?.into_iter().map(|class| match class {
+        Class::Number(number) => number.to_string(),
+        Class::Text(text) => text,
+    });
+    Ok(names.collect())
 }
 
 impl FileSpec {

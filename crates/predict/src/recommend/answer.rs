@@ -197,7 +197,12 @@ impl Index {
         let chosen = scalars.clone().find(|(_, one)| output.is_none_or(|name| one.name == name));
         let (output, _) = chosen.ok_or_else(|| {
             let names = Vec::from_iter(scalars.map(|(_, one)| &one.name));
-            invalid("output", format!("it must be one of the model's scores, which are {names:?}"))
+            let mut problem = format!("it must be one of the model's scores, which are {names:?}");
+            if self.model.outputs().iter().any(|one| !one.classes.is_empty()) {
+                problem += "; the probabilities of several classes give no order, so export the \
+                            model with a `predict` function that returns one score";
+            }
+            invalid("output", problem)
         })?;
         let scores = self.predict(&self.user_row(request)?, items)?.values.swap_remove(output);
         if let Some(at) = scores.iter().position(|score| !score.is_finite()) {

@@ -32,8 +32,8 @@ Examples:
   psctl predict --model models/ctr --data s3://logs/new --keep id --part 3/16 --to s3://scores/new/3.parquet
 
 The command needs no labels and no cluster. It writes one row per input row, in the same order: the kept columns, \
-then one column per output of the model. A binary label gives a probability. If a kept column has the name of an \
-output, the output is written as NAME_prediction.
+then one column per output of the model. A binary label gives a probability, and a multiclass label gives one for \
+each class, as LABEL_CLASS. If a kept column has the name of an output, the output is written as NAME_prediction.
 
 Exit status: 0 success, 1 failure, 2 usage error, 3 drift with --fail-on-drift.")]
 pub(crate) struct Args {
@@ -192,12 +192,13 @@ impl Args {
         let mut warnings = data.summary().warnings.clone();
         let mut fields = Vec::from_iter(data.kept().iter().map(|field| Field::clone(field)));
         for output in outputs.iter().map(|&at| &model.outputs()[at]) {
-            let name = unused_name(&fields, &output.name, "_prediction");
-            if name != output.name {
-                let taken = &output.name;
-                warnings.push(format!("the name {taken:?} is taken, so that output is {name:?}"));
+            for (own, empty) in column_names(output).into_iter().zip(arrays(output, Vec::new())?) {
+                let name = unused_name(&fields, &own, "_prediction");
+                if name != own {
+                    warnings.push(format!("the name {own:?} is taken, so that output is {name:?}"));
+                }
+                fields.push(Field::new(name, empty.data_type().clone(), true));
             }
-            fields.push(Field::new(name, array(output, Vec::new())?.data_type().clone(), true));
         }
         warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
         let columns = fields.iter().map(|field| field.name().clone()).collect();
@@ -239,14 +240,31 @@ fn distinct(names: &[String]) -> Vec<&str> {
     first.map(|(_, name)| name.as_str()).collect()
 }
 
-/// Converts the values of an output to floats, or to lists if a row has several.
-fn array(output: &Output, values: Vec<f32>) -> anyhow::Result<ArrayRef> {
-    let values = Arc::new(Float32Array::from(values));
+/// Returns the name of each of an output's [`arrays`].
+fn column_names(output: &Output) -> Vec<String> {
+    match output.classes.as_slice() {
+        [] => vec![output.name.clone()],
+        classes => classes.iter().map(|class| format!("{}_{class}", output.name)).collect(),
+    }
+}
+
+/// Converts the values of an output to one column of floats, or to one for each class. Other rows
+/// of several values become lists.
+fn arrays(output: &Output, values: Vec<f32>) -> anyhow::Result<Vec<ArrayRef>> {
+    if !output.classes.is_empty() {
+        let column = |class: usize| -> ArrayRef {
+            let values = values.iter().skip(class).step_by(output.classes.len());
+            Arc::new(Float32Array::from_iter_values(values.copied()))
+        };
+        return Ok((0..output.classes.len()).map(column).collect());
+    }
+    let values: ArrayRef = Arc::new(Float32Array::from(values));
     if output.width == 1 {
-        return Ok(values);
+        return Ok(vec![values]);
     }
     let item = Field::new_list_field(DataType::Float32, true).into();
-    Ok(Arc::new(FixedSizeListArray::try_new(item, output.width.try_into()?, values, None)?))
+    let lists = FixedSizeListArray::try_new(item, output.width.try_into()?, values, None)?;
+    Ok(vec![Arc::new(lists) as ArrayRef])
 }
 
 /// Scores all rows. One thread reads chunks, `threads` score them, and this one writes them in
@@ -265,7 +283,7 @@ fn score(
         let encoded = model.encode_for(selection, &split, &chunk)?;
         let mut values = model.run_for(selection, encoded, Some(tally))?.values;
         for &at in outputs {
-            columns.push(array(&model.outputs()[at], std::mem::take(&mut values[at]))?);
+            columns.extend(arrays(&model.outputs()[at], std::mem::take(&mut values[at]))?);
         }
         anyhow::Ok((split, chunk.rows.len(), columns))
     };

@@ -11,7 +11,7 @@ pub const CLASS_SAMPLES_MIN: u64 = 100;
 /// so much in one of 30,000 windows.
 const CHANCE_ERRORS: f64 = 4.0;
 /// A window that should have this many samples of a class does not lack them all by chance.
-const ABSENT_SAMPLES_MAX: f64 = 30.0;
+pub(super) const ABSENT_SAMPLES_MAX: f64 = 30.0;
 /// The samples of each class that a worker collects before it checks their AUC.
 const SUDDEN_CLASS_SAMPLES_MIN: u64 = 200;
 /// How far that AUC must fall below its limit. Short spans of sound data differ from each other.
