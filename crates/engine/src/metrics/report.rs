@@ -394,7 +394,6 @@ impl Accumulator {
             accuracy: metric("accuracy", classes.accuracy()),
             macro_f1: metric("macro_f1", classes.macro_f1()),
             calibration: None,
-            calibration_curve: Vec::new(),
             user_auc: None,
             rmse: None,
             coverage,
