@@ -101,7 +101,7 @@ class Server(Program):
     def counters(self):
         """Returns totals since the start. Those of the disk's bytes are the kernel's."""
         io = Path(f"/proc/{self.process.pid}/io").read_text()
-        names = ["lookups", "misses", "blocking_reads", "spilled_bytes"]
+        names = ["misses", "blocking_reads", "spilled_bytes"]
         return {name: self.metric(f"disk_{name}_total") for name in names} | {
             "read_bytes": int(re.search(r"^read_bytes: (\d+)", io, re.M)[1]),
             "written_bytes": int(re.search(r"^write_bytes: (\d+)", io, re.M)[1]),
@@ -352,7 +352,7 @@ def capacity(args):
                 cold_bytes = max(server.metric("cold_rows") * ROW_BYTES, 1)
                 figures = {
                     "ratio": rate / in_memory.setdefault(phase, rate),
-                    "miss_share": used["misses"] / max(used["lookups"], 1),
+                    "miss_share": used["misses"] / updated_rows(rows),
                     "blocking_reads": int(used["blocking_reads"]),
                     "written_per_byte": used["written_bytes"] / max(used["spilled_bytes"], 1),
                     "disk_per_cold_byte": server.disk_bytes() / cold_bytes,

@@ -59,7 +59,7 @@ const ACCEPTED_MAX: usize = 1024;
 /// permanently reject this server.
 pub async fn run(mut config: Config, listener: TcpListener, node: Node) -> anyhow::Result<()> {
     let Some(directory) = &config.disk else { return run_on(None, config, listener, node).await };
-    let disk = open_disk(directory, config.disk_limit).with_context(|| {
+    let disk = open_disk(directory, &config).with_context(|| {
         format!("cannot use --disk {}; name a writable directory", directory.display())
     })?;
     if config.memory_limit == 0 {
@@ -70,11 +70,12 @@ pub async fn run(mut config: Config, listener: TcpListener, node: Node) -> anyho
     run_on(Some(disk), config, listener, node).await
 }
 
-fn open_disk(directory: &Path, limit: u64) -> io::Result<Arc<Disk>> {
+fn open_disk(directory: &Path, config: &Config) -> io::Result<Arc<Disk>> {
     std::fs::create_dir_all(directory)?;
     let space = rustix::fs::statvfs(directory)?;
     let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
-    Disk::open(directory, if limit == 0 { free_bytes / 10 * 9 } else { limit })
+    let limit = if config.disk_limit == 0 { free_bytes / 10 * 9 } else { config.disk_limit };
+    Disk::open(directory, limit, config.disk_cache_bytes > 0)
 }
 
 /// Like [`run`], with `disk` in place of the one that `config` describes. Tests and simulations

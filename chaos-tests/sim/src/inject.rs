@@ -140,7 +140,7 @@ impl Injector {
         if now < self.next_at {
             return;
         }
-        // A damaged replica of an idle shard leaves late, and may take its whole server along.
+        // A damaged replica stays in its set until the coordinators have heard of it.
         if kind.can_lose_replica() && self.has_broken_disk && inspect::is_damage_pending() {
             self.last_disruption = now;
             return;

@@ -356,7 +356,7 @@ impl Body {
 pub enum Command {
     /// Registers a new incarnation of a server.
     RegisterServer(Registration),
-    /// Changes a shard's in-sync set at the request of its primary.
+    /// Changes a shard's in-sync set at the request of its primary, or of a damaged replica.
     ChangeInSync(InSyncChange),
     /// Creates a job.
     CreateJob(JobSpec),
@@ -491,6 +491,7 @@ pub struct InSyncChange {
     pub add: Vec<ServerRef>,
     pub remove: Vec<ServerRef>,
     pub diverged: bool,
+    pub damaged: bool,
 }
 
 /// See [`v1::SetPropertyRequest`].
@@ -806,6 +807,7 @@ impl TryFrom<v1::ChangeInSyncRequest> for InSyncChange {
             add: servers(request.add)?,
             remove: servers(request.remove)?,
             diverged: request.diverged,
+            damaged: request.damaged,
         })
     }
 }

@@ -64,6 +64,14 @@ pub fn reconcile(
     })
 }
 
+fn count_primaries(routes: &[ShardRoute]) -> BTreeMap<ServerRef, u32> {
+    let mut primaries = BTreeMap::new();
+    for primary in routes.iter().filter_map(|route| route.primary) {
+        *primaries.entry(primary).or_default() += 1;
+    }
+    primaries
+}
+
 /// Returns true if a move can still finish: its source is in sync, and its destination is in sync
 /// or alive.
 fn can_continue(
@@ -82,10 +90,7 @@ impl State {
         let mut promoted = Vec::new();
         let mut lost = 0;
         for (&id, job) in &cluster.jobs {
-            let mut primaries = BTreeMap::new();
-            for primary in job.view.shards.iter().filter_map(|route| route.primary) {
-                *primaries.entry(primary).or_default() += 1;
-            }
+            let mut primaries = count_primaries(&job.view.shards);
             let reconciled = job.view.shards.iter().enumerate().filter_map(|(shard, route)| {
                 Some((
                     shard,
@@ -153,16 +158,23 @@ impl State {
     }
 
     /// Changes the in-sync set with a compare-and-swap on (epoch, set version). Only the primary
-    /// may do so (protocol 3.1, 3.2).
+    /// may do so (protocol 3.1, 3.2), except that a damaged replica removes itself (13.7).
     pub(super) fn change_in_sync(&mut self, change: &InSyncChange) -> Outcome {
         let job = self.job(change.job)?;
         let Some(route) = job.view.route(change.shard) else {
             let problem = format!("job {} has no shard {}", change.job, change.shard);
             return Err(Rejection::NotFound(problem));
         };
-        let based_on = (route.epoch, route.set_version, route.primary);
-        if based_on != (change.epoch, change.set_version, Some(change.primary)) {
+        let is_current = (route.epoch, route.set_version) == (change.epoch, change.set_version);
+        let is_entitled = match change.damaged {
+            true => route.in_sync.contains(&change.primary),
+            false => route.primary == Some(change.primary),
+        };
+        if !is_current || !is_entitled {
             return Ok(Reply::InSync { changed: false, route: route.clone() });
+        }
+        if change.damaged {
+            return self.remove_damaged(change);
         }
         let mut in_sync = route.in_sync.clone();
         in_sync.retain(|replica| !change.remove.contains(replica));
@@ -180,6 +192,30 @@ impl State {
             route.moving = route.moving.filter(|moving| !change.remove.contains(&moving.to));
             self.set_route(change.job, change.shard, route);
         }
+        let route = self.job(change.job)?.view.shards[change.shard.0 as usize].clone();
+        Ok(Reply::InSync { changed: true, route })
+    }
+
+    /// Changes one route as a restart of the caller would, and leaves its other replicas alone.
+    fn remove_damaged(&mut self, change: &InSyncChange) -> Outcome {
+        let view = &self.job(change.job)?.view;
+        let before = &view.shards[change.shard.0 as usize];
+        let status = |server: ServerRef| match server == change.primary {
+            true => ServerStatus::Replaced,
+            false => self.cluster.server_status(server),
+        };
+        let Some(route) = reconcile(before, status, &mut count_primaries(&view.shards)) else {
+            return Ok(Reply::InSync { changed: false, route: before.clone() });
+        };
+        let which = if route.primary.is_some() { "a" } else { "the last" };
+        let text = format!(
+            "{} dropped {which} replica of shard {} of job {} for a damaged row on its disk",
+            self.cluster.name(change.primary),
+            change.shard,
+            view.spec.name
+        );
+        self.record_event("failover", text);
+        self.set_route(change.job, change.shard, route);
         let route = self.job(change.job)?.view.shards[change.shard.0 as usize].clone();
         Ok(Reply::InSync { changed: true, route })
     }

@@ -170,7 +170,17 @@ fn change_of(shard: ShardId, route: &ShardRoute) -> InSyncChange {
     let primary = route.primary.unwrap();
     let add = Vec::new();
     let remove = Vec::new();
-    InSyncChange { job: JOB, shard, epoch, set_version, primary, add, remove, diverged: false }
+    InSyncChange {
+        job: JOB,
+        shard,
+        epoch,
+        set_version,
+        primary,
+        add,
+        remove,
+        diverged: false,
+        damaged: false,
+    }
 }
 
 pub(crate) fn job_spec(name: &str, shards: u32, replicas: u32) -> JobSpec {

@@ -240,6 +240,21 @@ impl ServerState {
         self.headroom()
     }
 
+    /// Runs a call that may apply a new definition, whose larger rows may need the disk.
+    pub(super) fn with_disk<T>(&self, shard: &mut Shard, call: impl FnOnce(&mut Shard) -> T) -> T {
+        let Some(disk) = &self.process.disk else { return call(shard) };
+        // Other shards get the same definition at the same time, so all rows count as growing.
+        let spare = self.free_memory().saturating_sub(self.reserve());
+        shard
+            .state_mut()
+            .limit_growth(disk, 1.0 + spare as f64 / pool::total_bytes().max(1) as f64);
+        let result = call(shard);
+        if shard.state().has_cold_rows() && !self.cache.has_spilled() {
+            self.cache.has_spilled.store(true, Ordering::Relaxed);
+        }
+        result
+    }
+
     /// Returns true if a row that is read from disk has no place in memory, because the disk takes
     /// no other row in exchange.
     pub(crate) fn is_out_of_space(&self) -> bool {

@@ -401,7 +401,7 @@ impl ServerState {
     ) -> T {
         let mut shard = hosted.shard.lock();
         let (_, kept) = shard.log_size();
-        let result = call(&mut shard);
+        let result = self.with_disk(&mut shard, call);
         let damage = shard.remove_if_damaged();
         self.usage.update(&hosted.round_bytes, &shard, kept);
         let effects = shard.take_effects();
@@ -634,6 +634,7 @@ impl ServerState {
                 remove: vec![replica.into()],
                 unreachable: false,
                 diverged: false,
+                damaged: false,
             };
             (request, last, is_in_sync, shard.retiring() == Some(replica))
         };

@@ -122,7 +122,7 @@ pub(crate) async fn apply(
     if let Some(mut gate) = server.as_ref().and_then(Gate::open) {
         for part in &request.parts {
             let key = ShardKey { job: JobId(request.job), shard: ShardId(part.shard) };
-            gate.add(key, |state| state.plan_rows(row_lists(part).into_iter()));
+            gate.add(key, |state| state.plan_push(&row_lists(part)));
         }
         out_of_space = gate.fetch().await;
     }

@@ -48,7 +48,7 @@ use crate::storage::attachments::Attachments;
 use crate::storage::averaging::Averaging;
 pub use crate::storage::averaging::Version;
 use crate::storage::dense::{Dense, Partition};
-use crate::storage::disk::Damage;
+use crate::storage::disk::{Damage, Disk};
 use crate::storage::interner::Interner;
 use crate::storage::record::{Body, Change, Push, Record, Update};
 use crate::storage::rounds::Contributions;
@@ -101,6 +101,8 @@ pub struct ShardState {
     pub(super) snapshots: Snapshots,
     /// Whether a table has been asked to spill, and the one that was asked first last time.
     has_spilled: bool,
+    /// See [`ShardState::limit_growth`].
+    growth_limit: Option<(Arc<Disk>, f64)>,
     first_spilled: usize,
     is_rewriting: bool,
     damage: Damage,
@@ -203,6 +205,7 @@ impl ShardState {
             reserved_bytes: 0,
             snapshots: Snapshots::default(),
             has_spilled: false,
+            growth_limit: None,
             first_spilled: 0,
             is_rewriting: false,
             damage: Damage::default(),

@@ -42,6 +42,11 @@ pub(crate) fn is_cold(row: u32) -> bool {
     row >= COLD && row != NONE
 }
 
+/// Returns the number of words that follow a cold row's header in memory.
+fn kept_width(is_counted: bool) -> usize {
+    UPDATES - HEADER_WORDS + usize::from(is_counted)
+}
+
 /// Reads the header of any row.
 #[derive(Clone, Copy)]
 pub(crate) struct Headers<'a> {
@@ -114,13 +119,15 @@ struct UsedSegment {
 }
 
 impl Cold {
-    /// Returns how many rows of `hot` fill a segment, which is 0 if they are too wide.
-    pub(crate) fn capacity_for(disk: &Disk, hot: &Arena) -> usize {
-        disk.segment_bytes() / hot.row_bytes()
+    /// Returns how many rows of `hot` fill a segment. It is 0 if they are too wide for one, or too
+    /// narrow to free any memory.
+    pub(crate) fn capacity_for(disk: &Disk, hot: &Arena, is_counted: bool) -> usize {
+        let is_worthwhile = hot.width() > kept_width(is_counted) || disk.takes_narrow_rows();
+        if is_worthwhile { disk.segment_bytes() / hot.row_bytes() } else { 0 }
     }
 
     pub(crate) fn new(disk: &Arc<Disk>, damage: &Damage, hot: &Arena, is_counted: bool) -> Self {
-        let mut headers = Arena::new(UPDATES - HEADER_WORDS + usize::from(is_counted));
+        let mut headers = Arena::new(kept_width(is_counted));
         headers.has_small_slabs = true;
         Self {
             disk: Arc::clone(disk),
@@ -149,6 +156,11 @@ impl Cold {
     /// Returns the number of rows in a segment.
     pub(crate) fn capacity(&self) -> usize {
         self.disk.segment_bytes() / self.row_bytes()
+    }
+
+    /// Returns a row's share of a segment, including the end that is too short for another row.
+    fn slot_bytes(&self) -> usize {
+        self.disk.segment_bytes() / self.capacity()
     }
 
     fn segment_count(&self) -> usize {
@@ -228,7 +240,7 @@ impl Cold {
             numbers.push(number + COLD);
         }
         let bytes = rows.len() * self.row_bytes();
-        self.disk.add_live_bytes(bytes);
+        self.disk.add_live_bytes(rows.len() * self.slot_bytes());
         self.disk.count(|stats| stats.spilled_bytes += bytes as u64);
         Some((segment, numbers))
     }
@@ -236,7 +248,7 @@ impl Cold {
     /// Removes a row. Returns the key and the old number of the row that has taken its number.
     pub(crate) fn swap_remove(&mut self, row: u32) -> Option<(u64, u32)> {
         self.release(row);
-        self.disk.remove_live_bytes(self.row_bytes());
+        self.disk.remove_live_bytes(self.slot_bytes());
         let last = self.headers.end() - 1;
         let moved = (last + COLD != row).then(|| (self.headers.key(last), last + COLD));
         self.headers.swap_remove(row - COLD);
@@ -339,6 +351,6 @@ impl Cold {
 
 impl Drop for Cold {
     fn drop(&mut self) {
-        self.disk.remove_live_bytes(self.len() * self.row_bytes());
+        self.disk.remove_live_bytes(self.len() * self.slot_bytes());
     }
 }

@@ -77,11 +77,15 @@ pub struct Disk {
     device: Arc<dyn Device>,
     geometry: Geometry,
     limit: u64,
+    /// Whether the disk also takes rows that are no larger than what they leave in memory.
+    takes_narrow_rows: bool,
     space: Mutex<Space>,
     /// Held during a flush, so that no segment is written twice.
     flushing: Mutex<()>,
-    /// The size of the cold rows, without outdated copies.
+    /// The space of the cold rows, without outdated copies.
     live_bytes: AtomicU64,
+    /// The buffers of earlier reads. A new one would cost a page fault for each block.
+    read_buffers: Mutex<Vec<Vec<u8>>>,
     stats: Mutex<DiskStats>,
 }
 
@@ -109,26 +113,39 @@ pub(crate) enum Write {
 }
 
 impl Disk {
-    /// Creates a file without a name in `directory`, which may grow to `limit` bytes.
+    /// Creates a file without a name in `directory`, which may grow to `limit` bytes. Rows that
+    /// would free no memory go there only with `takes_narrow_rows`, which is for tests.
     ///
     /// # Errors
     /// Fails if `directory` does not exist or cannot be written.
-    pub fn open(directory: &Path, limit: u64) -> io::Result<Arc<Self>> {
-        Ok(Self::new(Arc::new(FileDevice::create(directory)?), Geometry::FILE, limit))
+    pub fn open(directory: &Path, limit: u64, takes_narrow_rows: bool) -> io::Result<Arc<Self>> {
+        let disk = Self::on(Arc::new(FileDevice::create(directory)?), Geometry::FILE, limit);
+        Ok(Arc::new(Self { takes_narrow_rows, ..disk }))
     }
 
-    /// Uses the first `limit` bytes of `device`.
+    /// Uses the first `limit` bytes of `device`, for tests and simulations. Their rows are tiny, so
+    /// this disk also takes rows that free no memory.
     #[must_use]
     pub fn new(device: Arc<dyn Device>, geometry: Geometry, limit: u64) -> Arc<Self> {
-        Arc::new(Self {
+        Arc::new(Self::on(device, geometry, limit))
+    }
+
+    fn on(device: Arc<dyn Device>, geometry: Geometry, limit: u64) -> Self {
+        Self {
             device,
             geometry,
             limit,
+            takes_narrow_rows: true,
             space: Mutex::default(),
             flushing: Mutex::default(),
             live_bytes: AtomicU64::new(0),
+            read_buffers: Mutex::default(),
             stats: Mutex::default(),
-        })
+        }
+    }
+
+    pub(crate) fn takes_narrow_rows(&self) -> bool {
+        self.takes_narrow_rows
     }
 
     /// Returns the largest size of the file, in bytes.

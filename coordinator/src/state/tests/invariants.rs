@@ -180,6 +180,7 @@ fn command(cluster: &Cluster, step: Step) -> Command {
                 },
                 remove: remove.map(|index| any_server(cluster, &index)).into_iter().collect(),
                 diverged: false,
+                damaged: false,
             })
         }
         Step::Reconcile => {

@@ -303,3 +303,37 @@ fn stopped_shard_is_intact_until_a_running_replica_leads() {
         assert_eq!(intact(&machine, "b"), usize::from(backup_stopped));
     }
 }
+
+#[test]
+fn damaged_replica_leaves_alone_and_the_last_is_rolled_back() {
+    let (mut machine, replicas) = Machine::with_job(3, 3);
+    machine.checkpoint(A);
+    let damage = |machine: &Machine, caller: ServerRef| InSyncChange {
+        primary: caller,
+        damaged: true,
+        ..machine.change(&[], &[])
+    };
+    let stale = damage(&machine, replicas[0]);
+    machine.apply(Command::ChangeInSync(damage(&machine, replicas[1]))).unwrap();
+    let route = machine.route();
+    assert_eq!((route.primary, route.epoch), (Some(replicas[0]), PrimaryEpoch(1)));
+    assert!(route.in_sync.len() == 2 && !route.in_sync.contains(&replicas[1]));
+    for ignored in [stale, damage(&machine, replicas[1])] {
+        machine.apply(Command::ChangeInSync(ignored)).unwrap();
+        assert_eq!(machine.route(), route);
+    }
+
+    machine.apply(Command::ChangeInSync(damage(&machine, replicas[0]))).unwrap();
+    let route = machine.route();
+    assert_eq!((route.primary, route.epoch), (Some(replicas[2]), PrimaryEpoch(2)));
+    assert_eq!(route.in_sync, [replicas[2]]);
+
+    machine.apply(Command::ChangeInSync(damage(&machine, replicas[2]))).unwrap();
+    let found = lost(machine.state.cluster());
+    assert!(matches!(found[..], [LostShard { last: None, .. }]), "{found:?}");
+    let recoveries = place(machine.state.cluster(), &found);
+    let on_same_server = ShardRecovery { server: replicas[2], ..recoveries[0] };
+    machine.apply(rollback(1, vec![on_same_server])).unwrap();
+    assert!(machine.is_rolled_back());
+    assert_eq!(machine.route().in_sync, [replicas[2]]);
+}

@@ -168,11 +168,9 @@ fn check_memory(
         let hosted: u64 = reports.iter().filter(is_hosted).map(|report| report.bytes).sum();
         let more = (hosted as f64 * growth) as u64;
         let free_memory = load.memory_limit.saturating_sub(load.memory_bytes);
-        // The tables of a server that has not spilled yet are rewritten in memory.
-        let disk = load.disk.filter(|disk| disk.cold_rows > 0);
-        let free_disk = disk.map_or(0, |disk| disk.free_bytes);
+        let free_disk = load.disk.map_or(0, |disk| disk.free_bytes);
         if load.memory_limit > 0 && more > free_memory.saturating_add(free_disk) {
-            let limit = if disk.is_some() { "disk" } else { "memory" };
+            let limit = if load.disk.is_some() { "disk" } else { "memory" };
             let problem = format!(
                 "the larger rows need up to {} MiB more on node {}, which would exceed its {limit} \
                  limit; add servers, or choose an optimizer with less state or a lower precision",

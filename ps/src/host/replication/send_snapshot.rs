@@ -261,6 +261,7 @@ async fn propose_while_due(host: &Arc<ServerState>, hosted: &Arc<Hosted>) {
             remove: Vec::new(),
             unreachable: false,
             diverged: false,
+            damaged: false,
         };
         failpoint::pass("after-log").await;
         match host.change_in_sync(hosted, request).await {

@@ -35,7 +35,8 @@ impl ShardState {
 
     /// Returns the memory that the rows of `fetch` need once they are installed, in bytes.
     pub(crate) fn fetched_bytes(&self, fetch: &Fetch) -> u64 {
-        fetch.keys().filter_map(|(id, _)| Some(self.table(id)?.row_cost())).sum()
+        let tables = fetch.tables.iter();
+        tables.filter_map(|(id, rows)| Some(rows.len() as u64 * self.table(*id)?.row_cost())).sum()
     }
 
     /// Returns the memory that a push allocates if none of its rows is in memory, in bytes.

@@ -33,6 +33,7 @@ impl ShardState {
         lsn: Lsn,
     ) -> Result<ApplyStats, ApplyError> {
         let shards = self.identity.shards;
+        self.prepare_growth(variable);
         let state =
             self.variable_mut(variable.id).filter(|state| is_revision(&state.variable, variable));
         let state = state.ok_or(ApplyError::Mismatch(lsn))?;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use downpour_core::id::VariableId;
+use downpour_core::model::spec::Variable;
 use downpour_proto::tensor::Keys;
 
 use super::{Parameters, ShardState};
@@ -70,6 +71,30 @@ impl ShardState {
         self.is_rewriting = is_rewriting;
     }
 
+    /// Makes a table use `disk` for a rewrite that enlarges its rows by more than `factor`, even if
+    /// it has not spilled yet.
+    pub(crate) fn limit_growth(&mut self, disk: &Arc<Disk>, factor: f64) {
+        match &mut self.growth_limit {
+            Some((_, known)) => *known = factor,
+            None => self.growth_limit = Some((Arc::clone(disk), factor)),
+        }
+    }
+
+    /// Gives a table the disk if the memory has no room for its rows in the `new` definition.
+    pub(super) fn prepare_growth(&mut self, new: &Variable) {
+        let row_bytes = |variable: &Variable| Some(variable.spec.row_layout()?.row_bytes() as f64);
+        let before = self.variable(new.id).and_then(|old| row_bytes(&old.variable));
+        let growth = before.zip(row_bytes(new)).map_or(1.0, |(before, after)| after / before);
+        let damage = self.damage.clone();
+        if let Some((disk, factor)) = self.growth_limit.clone()
+            && growth > factor
+            && let Some((table, _)) = self.table_mut(new.id)
+        {
+            table.use_disk(&disk, &damage);
+            self.has_spilled = true;
+        }
+    }
+
     /// Plans to load the cold rows of `lists`, and counts a use of the hot ones. Unknown variables
     /// and keys are ignored.
     pub fn plan_rows<'a>(&mut self, lists: impl Iterator<Item = (VariableId, Keys<'a>)>) -> Fetch {
@@ -77,6 +102,17 @@ impl ShardState {
         for (id, keys) in lists {
             if let Some((table, _)) = self.table_mut(id) {
                 fetch.add(id, table.plan_rows(keys));
+            }
+        }
+        fetch
+    }
+
+    /// Like [`ShardState::plan_rows`], for a push on a primary, whose hot rows count as no hits.
+    pub(crate) fn plan_push(&mut self, lists: &[(VariableId, Keys<'_>)]) -> Fetch {
+        let mut fetch = Fetch::default();
+        for &(id, keys) in lists {
+            if let Some((table, _)) = self.table_mut(id) {
+                fetch.add(id, table.plan_pushed_rows(keys));
             }
         }
         fetch

@@ -145,6 +145,28 @@ fn round_that_is_due_ends_after_the_rewrite() {
 }
 
 #[test]
+fn rows_that_outgrow_the_memory_are_rewritten_to_the_disk() {
+    for (factor, spills) in [(1.0, true), (10.0, false)] {
+        let [mut primary, mut backup] = cluster();
+        train(&mut primary, 1, &Vec::from_iter(1..=200), -3.0);
+        let small = with_optimizer(&primary.view, EMBEDDING, rule(OptimizerKind::Sgd));
+        let large = with_optimizer(&small, EMBEDDING, rule(OptimizerKind::Adam));
+        let geometry = Geometry { segment_bytes: 256, block_bytes: 16 };
+        let disk = Disk::new(Arc::new(MemoryDevice::default()), geometry, 1 << 20);
+        primary.state_mut().limit_growth(&disk, factor);
+        primary.on_view(small);
+        assert!(!primary.state().has_cold_rows());
+        primary.on_view(large);
+        while primary.state().is_rewriting() {
+            primary.continue_rewrite();
+        }
+        assert_eq!(primary.state().cold_rows() > 50, spills);
+        replicate(&mut primary, &mut backup);
+        assert_eq!(encoded(&backup), encoded(&primary));
+    }
+}
+
+#[test]
 fn frozen_table_ignores_gradients_and_creates_no_rows() {
     let [mut shard] = cluster();
     train(&mut shard, 1, &[5], 1.0);

@@ -84,7 +84,7 @@ impl Pins {
         if self.segments.values().next().is_none_or(|first| first.words.is_some()) {
             return;
         }
-        let mut reads = self.plan(Purpose::Compaction, bytes);
+        let mut reads = self.plan(Purpose::Pinned, bytes);
         read_together(&mut reads);
         for read in reads {
             if self.damage.check(&read, |words| read.segment.matches(words)).is_some() {

@@ -12,6 +12,8 @@ use super::Segment;
 const WORD_BYTES: usize = size_of::<u32>();
 /// The size of the blocks that are read at once.
 const BATCH_BYTES: usize = 1 << 20;
+/// The number of buffers of that size that a disk keeps for later reads.
+const KEPT_BUFFERS_MAX: usize = 2;
 
 /// What a [`Read`] is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +23,8 @@ pub(crate) enum Purpose {
     /// A segment of the snapshot with this number.
     Snapshot(u64),
     Compaction,
+    /// A pinned segment that its reader waits for, so that no table installs it.
+    Pinned,
 }
 
 /// A read of a row or a segment.
@@ -83,7 +87,7 @@ impl Fetch {
         self.tables.iter().flat_map(|(variable, reads)| {
             reads.iter().filter_map(|read| match read.purpose {
                 Purpose::Row(key) => Some((*variable, key)),
-                Purpose::Snapshot(_) | Purpose::Compaction => None,
+                Purpose::Snapshot(_) | Purpose::Compaction | Purpose::Pinned => None,
             })
         })
     }
@@ -112,7 +116,6 @@ fn run<'a>(reads: impl Iterator<Item = &'a mut Read>) -> usize {
             written.push(read);
         }
     }
-    let mut storage = Vec::new();
     let mut rest = &mut written[..];
     while let Some(first) = rest.first() {
         let disk = Arc::clone(&first.segment.disk);
@@ -126,6 +129,7 @@ fn run<'a>(reads: impl Iterator<Item = &'a mut Read>) -> usize {
             }
         }
         let batch = rest.split_off_mut(..count).unwrap_or_default();
+        let mut storage = disk.read_buffers.lock().pop().unwrap_or_default();
         let mut free = aligned_buffer(&mut storage, bytes);
         let mut requests = Vec::with_capacity(count);
         for read in &*batch {
@@ -139,6 +143,11 @@ fn run<'a>(reads: impl Iterator<Item = &'a mut Read>) -> usize {
             let words = &bytemuck::cast_slice::<u8, u32>(buffer)[read.words.start - skipped..];
             read.result = result.map(|()| words[..read.words.len()].to_vec());
         }
+        let mut buffers = disk.read_buffers.lock();
+        if buffers.len() < KEPT_BUFFERS_MAX {
+            buffers.push(storage);
+        }
+        drop(buffers);
         disk.count(|stats| {
             stats.reads += count as u64;
             stats.read_bytes += bytes as u64;

@@ -10,7 +10,7 @@ use foldhash::HashMap;
 use super::{Table, hash};
 use crate::storage::arena::{HEADER_WORDS, key_of};
 use crate::storage::cold::{Cold, Headers, is_cold};
-use crate::storage::disk::{Damage, Disk, Purpose, Read, Write};
+use crate::storage::disk::{Damage, Disk, Purpose, Read, Write, read_together};
 use crate::storage::index::{BATCH, NONE};
 use crate::storage::snapshot::SnapshotId;
 
@@ -35,6 +35,29 @@ impl Table {
 
     /// Counts a use of the hot rows of `keys`, and returns the reads of the cold ones.
     pub(crate) fn plan_rows(&mut self, keys: Keys<'_>) -> Vec<Read> {
+        let reads = self.find_cold(keys);
+        self.count_lookups(keys.len(), reads.len());
+        reads
+    }
+
+    /// The same for a push on a primary. Its pull has just fetched the rows, so counting them as
+    /// hits would halve the share of misses.
+    pub(crate) fn plan_pushed_rows(&mut self, keys: Keys<'_>) -> Vec<Read> {
+        let reads = self.find_cold(keys);
+        self.count_lookups(reads.len(), reads.len());
+        reads
+    }
+
+    fn count_lookups(&self, lookups: usize, misses: usize) {
+        if let Some(cold) = self.cold.as_ref().filter(|_| lookups > 0) {
+            cold.disk.count(|stats| {
+                stats.lookups += lookups as u64;
+                stats.misses += misses as u64;
+            });
+        }
+    }
+
+    fn find_cold(&mut self, keys: Keys<'_>) -> Vec<Read> {
         let mut reads = Vec::new();
         if self.cold.is_none() {
             return reads;
@@ -51,12 +74,6 @@ impl Table {
                     cold.clock.touch(&self.arena, row);
                 }
             }
-        }
-        if let Some(cold) = &self.cold {
-            cold.disk.count(|stats| {
-                stats.lookups += keys.len() as u64;
-                stats.misses += reads.len() as u64;
-            });
         }
         reads
     }
@@ -83,9 +100,10 @@ impl Table {
                 Purpose::Row(key) => self.install_row(key, &read),
                 Purpose::Snapshot(number) => self.snapshots.install(number, read),
                 Purpose::Compaction => compacted.push(read),
+                Purpose::Pinned => {}
             }
         }
-        self.compact(&compacted);
+        self.compact(&mut compacted);
     }
 
     fn install_row(&mut self, key: u64, read: &Read) {
@@ -100,10 +118,16 @@ impl Table {
     }
 
     /// Rewrites the current rows of the segments that `reads` have read.
-    fn compact(&mut self, reads: &[Read]) {
+    fn compact(&mut self, reads: &mut [Read]) {
         let Some(cold) = self.cold.as_ref().filter(|_| !reads.is_empty()) else { return };
+        // As with a row, only a second failure is damage.
+        for read in &mut *reads {
+            if !read.result.as_ref().is_ok_and(|words| read.segment.matches(words)) {
+                read_together(std::slice::from_mut(read));
+            }
+        }
         let mut rows = Vec::new();
-        for read in reads {
+        for read in &*reads {
             let words = cold.damage.check(read, |words| read.segment.matches(words));
             for (slot, words) in words.unwrap_or_default().chunks_exact(cold.stride()).enumerate() {
                 let row = self.find(key_of(words));
@@ -210,18 +234,25 @@ impl Table {
         arena.swap_remove(gap);
     }
 
-    /// Returns the number of rows in a segment, or `None` if the hot rows cannot fill one.
+    /// Returns the number of rows in a segment, or `None` if the hot rows cannot fill one or
+    /// must stay in memory.
     pub(super) fn attach(&mut self, disk: &Arc<Disk>, damage: &Damage) -> Option<usize> {
-        let capacity = Cold::capacity_for(disk, &self.arena);
+        let is_counted = self.settings.layout.counted;
+        let capacity = Cold::capacity_for(disk, &self.arena, is_counted);
         if capacity == 0 || self.arena.len() < capacity {
             return None;
         }
-        if self.cold.is_none() {
+        self.use_disk(disk, damage);
+        Some(capacity)
+    }
+
+    /// Gives the table a disk, unless it has one or its rows are wider than a segment.
+    pub(crate) fn use_disk(&mut self, disk: &Arc<Disk>, damage: &Damage) {
+        if self.cold.is_none() && self.arena.row_bytes() <= disk.segment_bytes() {
             self.index.use_buckets(|row| hash(self.arena.key(row), self.settings.salt));
             let is_counted = self.settings.layout.counted;
             self.cold = Some(Cold::new(disk, damage, &self.arena, is_counted).into());
         }
-        Some(capacity)
     }
 
     /// Moves the hand of the clock by `share` of the hot rows, and spills the unused ones that it

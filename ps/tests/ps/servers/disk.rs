@@ -74,7 +74,7 @@ impl DiskServer {
         let rows = u64::from(SHARDS) * (KEYS as u64 - 12);
         let is_spilled = || {
             let live_bytes = self.disk.limit() / 4 * 3 - self.disk.free_bytes();
-            live_bytes >= 20 * rows && self.disk.unwritten_bytes() == 0
+            live_bytes >= 21 * rows && self.disk.unwritten_bytes() == 0
         };
         wait_for("spill of the rows", || is_spilled().then_some(())).await;
     }
@@ -306,16 +306,32 @@ async fn damaged_replica_leaves_the_in_sync_set_and_is_rebuilt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_last_replica_ends_the_incarnation() {
-    let script = Script::start().await;
-    let only = DiskServer::start(&script, "ps-0").await;
-    create_job(&script, &["ps-0"]);
-    let old = script.server("ps-0");
-    let mut session = Session::new(&script, &[&only.server]);
-    session.push().await;
-    only.spilled().await;
-    only.device.is_damaged.store(true, Ordering::SeqCst);
-    assert_eq!(session.try_pull(0, &keys_of(0)).await, None);
-    wait_for("a new incarnation", || (script.server("ps-0") != old).then_some(())).await;
-    only.server.kill().await;
+async fn damage_costs_a_server_no_other_replica() {
+    for names in [&["ps-0"][..], &["ps-1", "ps-0"]] {
+        let script = Script::start().await;
+        let bad = DiskServer::start(&script, "ps-0").await;
+        let other = DiskServer::start(&script, "ps-1").await;
+        create_job(&script, names);
+        let me = script.server("ps-0").expect("registered");
+        let mut session = Session::new(&script, &[&bad.server, &other.server]);
+        session.push().await;
+        bad.spilled().await;
+        // A backup finds the damage with the next push, which only shard 0 gets.
+        bad.device.is_damaged.store(true, Ordering::SeqCst);
+        session.pushes += 1;
+        session.try_push(0).await;
+        let has_left = || (!in_sync_sets(&script)[0].contains(&me)).then_some(());
+        wait_for("the removal of the replica", has_left).await;
+        bad.device.is_damaged.store(false, Ordering::SeqCst);
+
+        assert_eq!(in_sync_sets(&script)[0].len(), names.len() - 1);
+        assert_eq!(in_sync_sets(&script)[1].len(), names.len());
+        let keys = keys_of(1);
+        let expected = Vec::from_iter(keys.iter().map(|&key| key as f32));
+        assert_eq!(session.try_pull(1, &keys).await, Some(expected));
+        assert_eq!(script.server("ps-0"), Some(me));
+        assert_eq!(metric(&bad.server, "downpour_ps_damaged_replicas_total"), 1);
+        bad.server.kill().await;
+        other.server.kill().await;
+    }
 }

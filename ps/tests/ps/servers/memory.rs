@@ -278,7 +278,8 @@ async fn keys_are_rejected_only_once_the_disks_are_full() {
     let script = Script::start().await;
     let directory = tempfile::tempdir().expect("a directory");
     let disk = directory.path().to_str().expect("a UTF-8 path");
-    let disk_limit = (2 * SMALL_LIMIT).to_string();
+    // These rows use three quarters of a segment.
+    let disk_limit = (2 * SMALL_LIMIT * 4 / 3).to_string();
     let flags = ["--disk", disk, "--disk-limit", &disk_limit];
     let (first, primary) = start_with(&script, "ps-0", SMALL_LIMIT, Stdio::null(), &flags).await;
     let (second, backup) = start_with(&script, "ps-1", SMALL_LIMIT, Stdio::null(), &flags).await;

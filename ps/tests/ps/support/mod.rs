@@ -161,13 +161,15 @@ impl Coordinator for Service {
             let route = &mut event.jobs[0].shards[request.shard as usize];
             let current = route.epoch == request.epoch
                 && route.set_version == request.set_version
-                && route.primary == request.primary;
+                && (route.primary == request.primary || request.damaged);
             if current {
                 route.set_version += 1;
-                if request.diverged {
-                    route.epoch += 1;
+                if request.diverged || request.damaged {
                     route.in_sync.retain(|replica| request.primary != Some(*replica));
-                    route.primary = route.in_sync.first().copied();
+                    if route.primary == request.primary {
+                        route.primary = route.in_sync.first().copied();
+                        route.epoch += u64::from(route.primary.is_some());
+                    }
                 } else {
                     let stays = |replica: &v1::ServerRef| !request.remove.contains(replica);
                     route.in_sync.retain(stays);

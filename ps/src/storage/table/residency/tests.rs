@@ -228,3 +228,59 @@ fn a_wrong_byte_is_damage_only_once_a_row_needs_it() {
     pulled(&tiered.table, &keys);
     assert_eq!(tiered.damage.get(), Some("segment 0 on the disk has a wrong checksum"));
 }
+
+#[test]
+fn compaction_repeats_a_failed_read_before_it_is_damage() {
+    for is_lasting in [false, true] {
+        let mut tiered = Tiered::new(100);
+        let keys = Vec::from_iter(0..100);
+        push_ones(&mut tiered.table, &keys, 1);
+        tiered.spill(1.0);
+        tiered.disk.flush().unwrap();
+        tiered.fetch(&Vec::from_iter((0..100).filter(|key| key % 5 > 0)));
+        let unread = tiered.table.plan_compaction();
+        assert!(!unread.is_empty());
+        if is_lasting {
+            tiered.device.write(0, &vec![0; tiered.disk.limit() as usize]).unwrap();
+        }
+        tiered.table.install(unread);
+        assert_eq!(tiered.damage.get().is_some(), is_lasting);
+    }
+}
+
+#[test]
+fn rows_that_would_free_no_memory_stay_hot() {
+    let disk = Disk::open(&std::env::temp_dir(), 1 << 30, false).unwrap();
+    for dim in 1..=3 {
+        let mut table = counting(dim, Init::Zeros);
+        push_ones(&mut table, &Vec::from_iter(0..4000), 1);
+        table.spill(&disk, &Damage::default(), 1.0);
+        assert_eq!(table.cold_rows() > 0, dim == 3, "{dim} floats");
+    }
+}
+
+#[test]
+fn wide_row_counts_with_the_unused_end_of_its_segment() {
+    let mut tiered = Tiered { table: counting(13, Init::Zeros), ..Tiered::new(100) };
+    let free = tiered.disk.free_bytes();
+    let keys = Vec::from_iter(0..20);
+    push_ones(&mut tiered.table, &keys, 1);
+    tiered.spill(1.0);
+    assert!(tiered.table.cold_rows() > 0);
+    assert_eq!(free - tiered.disk.free_bytes(), tiered.disk.used_bytes());
+    tiered.fetch(&keys);
+    assert_eq!(tiered.disk.free_bytes(), free);
+}
+
+#[test]
+fn push_of_pulled_rows_does_not_raise_the_hit_rate() {
+    let mut tiered = Tiered::new(100);
+    let keys = Vec::from_iter(0..20);
+    push_ones(&mut tiered.table, &keys, 1);
+    tiered.spill(1.0);
+    let cold_rows = tiered.table.cold_rows();
+    tiered.fetch(&keys);
+    assert!(tiered.table.plan_pushed_rows(Keys::trusted(&raw_keys(keys))).is_empty());
+    let stats = tiered.disk.stats();
+    assert_eq!((stats.lookups, stats.misses), (20, cold_rows));
+}
