@@ -171,6 +171,29 @@ async fn describe(
     })
 }
 
+/// A request that the server has time for.
+struct Admitted {
+    model: Arc<Model>,
+    body: Bytes,
+    /// An error if `body` is only the start of the request's body.
+    received: Result<()>,
+}
+
+/// Reads a request's body and finds its model. Fails if the backlog has no room for the request.
+async fn admit(
+    batcher: &Batcher,
+    route: &ModelRoute<'_>,
+    body: Incoming,
+    call: &Call,
+) -> Result<Admitted> {
+    let server = &batcher.server;
+    let (body, received) = transport::read(server, body).await;
+    let model = server.model(&route.name, &route.version)?;
+    call.span.text("model.version", model.version());
+    batcher.backlog.admit()?;
+    Ok(Admitted { model, body, received })
+}
+
 async fn infer(
     batcher: &Batcher,
     route: &ModelRoute<'_>,
@@ -179,10 +202,7 @@ async fn infer(
     call: &Call,
 ) -> Result<Reply> {
     let server = &batcher.server;
-    let (body, received) = transport::read(server, body).await;
-    let model = server.model(&route.name, &route.version)?;
-    call.span.text("model.version", model.version());
-    batcher.backlog.admit()?;
+    let Admitted { model, body, received } = admit(batcher, route, body, call).await?;
     let request = decode(&model, head, &body, server.config.request_rows_max);
     drop(body);
     if let Err(mut error) = received {

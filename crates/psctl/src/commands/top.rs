@@ -25,7 +25,11 @@ Examples:
   psctl top --once -o json | jq '.servers[].push_p99_s'
   psctl top -o json  # stream one JSON object per line
 
-Servers report every 2 seconds, and rates are smoothed over several reports. Latency is measured on the server, from request arrival to response. STALENESS is the recent mean of how far a shard advances between a gradient's pull and its push, in steps of the fastest worker (clocks) and in log records. HIT RATE is the share of the requested rows that a server with a disk did not have to read. See `psctl worker list --help` for the worker columns. Press Ctrl-C to quit.
+Servers report every 2 seconds, and rates are smoothed over several reports. Latency is measured \
+on the server, from request arrival to response. STALENESS is the recent mean of how far a shard \
+advances between a gradient's pull and its push, in steps of the fastest worker (clocks) and in \
+log records. HIT RATE is the share of the requested rows that a server with a disk did not have to \
+read. See `psctl worker list --help` for the worker columns. Press Ctrl-C to quit.
 
 Exit status: 0 after a signal or --once, 1 failure, 2 usage error.")]
 pub(crate) struct Args {

@@ -108,7 +108,8 @@ impl Fixture {
         for name in ["downpour-coordinator", "downpour-ps", "downpour-worker"] {
             let this = this.display();
             let script = format!(
-                "#!/bin/sh\nSTAND_IN_ARGS=\"$*\" exec '{this}' --exact local::stand_in --ignored --nocapture >/dev/null\n"
+                "#!/bin/sh\nSTAND_IN_ARGS=\"$*\" exec '{this}' --exact local::stand_in \
+                 --ignored --nocapture >/dev/null\n"
             );
             let path = fixture.bin.path().join(name);
             fs::write(&path, script).expect("write");
@@ -194,7 +195,9 @@ fn training_prints_one_json_object_and_cleans_up() {
     let mut fields: Vec<&str> =
         report.as_object().expect("an object").keys().map(String::as_str).collect();
     fields.sort_unstable();
-    let expected = "cpu_s_per_msample dataset mode model pipeline_depth rejected_keys samples samples_per_s saved servers stale_steps test test_auc test_logloss validation validations wall_s warnings workers";
+    let expected = "cpu_s_per_msample dataset mode model pipeline_depth rejected_keys samples \
+                    samples_per_s saved servers stale_steps test test_auc test_logloss validation \
+                    validations wall_s warnings workers";
     assert_eq!(fields.join(" "), expected);
     assert_eq!((&report["dataset"], &report["model"]), (&"census".into(), &"lr".into()));
     assert_eq!((&report["samples"], &report["workers"]), (&3000.into(), &2.into()));

@@ -8,7 +8,7 @@ use http::{Method, StatusCode};
 use hyper::body::Incoming;
 use serde_json::json;
 
-use super::{ModelRoute, not_allowed, require_uncompressed, write};
+use super::{Admitted, ModelRoute, admit, not_allowed, require_uncompressed, write};
 use crate::batcher::{Batcher, Scores};
 use crate::error::{Error, Result, quote};
 use crate::inputs::{Builder, Inputs, Rows};
@@ -73,10 +73,7 @@ async fn predict(
     call: &Call,
 ) -> Result<Reply> {
     let server = &batcher.server;
-    let (body, received) = transport::read(server, body).await;
-    let model = server.model(&route.name, &route.version)?;
-    call.span.text("model.version", model.version());
-    batcher.backlog.admit()?;
+    let Admitted { model, body, received } = admit(batcher, route, body, call).await?;
     received?;
     require_uncompressed(head)?;
     let (inputs, outputs) = decode(&model, &body, server.config.request_rows_max)?;
