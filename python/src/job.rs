@@ -17,6 +17,7 @@ use pyo3::types::PyBytes;
 use crate::arrays::{Array, FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
 use crate::data::Schema;
 use crate::error::{raise, usage};
+use crate::events::RejectedKeys;
 use crate::metric_events::{MetricEvent, MetricQueue};
 use crate::signature::Signature;
 use crate::spec::{Optimizer, TableDefinition, consistency};
@@ -25,6 +26,8 @@ use crate::wait::{Local, wait};
 
 /// Time allowed for leaving a job after an exception or Ctrl-C.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time allowed for counting the rejected keys before a job is left.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The fields of Python's `Request`.
 type RequestIn<'py> = (String, KeysIn<'py>, Option<i64>);
@@ -587,6 +590,16 @@ impl Job {
 
     fn progress(&self, py: Python<'_>) -> PyResult<u64> {
         self.with_job(py, engine::Job::progress)
+    }
+
+    fn rejected_keys(&self, py: Python<'_>) -> PyResult<Option<RejectedKeys>> {
+        Ok(self.with_job(py, engine::Job::rejected_keys)?.map(RejectedKeys::from))
+    }
+
+    /// See [`engine::Job::report_rejected_keys`].
+    fn report_rejected_keys(&self, py: Python<'_>) -> PyResult<Option<RejectedKeys>> {
+        let rejected = self.with_job(py, |job| job.report_rejected_keys(REPORT_TIMEOUT))?;
+        Ok(rejected.map(RejectedKeys::from))
     }
 
     fn trained_steps(&self, py: Python<'_>) -> PyResult<u64> {

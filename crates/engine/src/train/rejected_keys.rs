@@ -8,7 +8,8 @@ use downpour_core::protocol::progress::RowUpdates;
 use serde::Serialize;
 
 use super::Steps;
-use crate::Result;
+use crate::connection::with_session_error;
+use crate::{Job, Result};
 
 /// How long a loop that has ended waits for the counts. A failover takes much less.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,30 +63,61 @@ impl Steps {
     pub(super) fn end(&mut self) -> Result<()> {
         let was_training = self.context.trains && self.pipeline.is_some();
         self.shut_down()?;
-        if !was_training {
-            return Ok(());
+        if was_training {
+            self.rejected_keys = self.job.report_rejected_keys(TIMEOUT)?;
         }
-        let session = self.job.session();
-        let cluster = self.job.cluster();
+        Ok(())
+    }
+}
+
+impl Job {
+    /// Waits for this process's pushes, and returns the keys that the servers have rejected so far,
+    /// if any. The job's [warnings](Job::warnings) then have them too.
+    ///
+    /// # Errors
+    /// Fails as [`Job::pull`] does.
+    pub fn rejected_keys(&self) -> Result<Option<RejectedKeys>> {
+        self.wait_for_pushes()?;
+        let session = self.session();
+        let read = Box::pin(async {
+            let updates = session.row_updates().await;
+            with_session_error(session, updates.map_err(crate::Error::from)).await
+        });
+        Ok(self.warn_of_rejected_keys(self.cluster().block_on_interruptible(read)?))
+    }
+
+    /// Like [`Job::rejected_keys`], for the end of training, which must not fail for the sake of
+    /// its report. If the servers do not answer within `timeout`, it warns and returns `None`.
+    ///
+    /// # Errors
+    /// Fails if it is called from asynchronous code.
+    pub fn report_rejected_keys(&self, timeout: Duration) -> Result<Option<RejectedKeys>> {
+        let cluster = self.cluster();
+        let read = async {
+            self.in_flight().wait_idle().await;
+            self.session().row_updates().await
+        };
         let read = cluster.block_on(Box::pin(async {
             tokio::select! {
                 biased;
                 () = cluster.stop().cancelled() => Ok(RowUpdates::default()),
-                read = session.row_updates() => read.map_err(|error| error.to_string()),
-                () = tokio::time::sleep(TIMEOUT) => Err("a shard does not respond".to_owned()),
+                read = read => read.map_err(|error| error.to_string()),
+                () = tokio::time::sleep(timeout) => Err("a shard does not respond".to_owned()),
             }
         }))?;
         match read {
-            Ok(updates) => self.rejected_keys = RejectedKeys::new(updates),
-            // The loop has trained everything, so it does not fail for the sake of its report.
+            Ok(updates) => Ok(self.warn_of_rejected_keys(updates)),
             Err(cause) => {
-                self.job.warn(&format!("cannot tell whether new keys were rejected: {cause}"));
+                self.warn(&format!("cannot tell whether new keys were rejected: {cause}"));
+                Ok(None)
             }
         }
-        if let Some(rejected) = self.rejected_keys {
-            self.job.warning_log().update("rejected keys", &rejected.to_string());
-        }
-        Ok(())
+    }
+
+    fn warn_of_rejected_keys(&self, updates: RowUpdates) -> Option<RejectedKeys> {
+        let rejected = RejectedKeys::new(updates)?;
+        self.warning_log().update("rejected keys", &rejected.to_string());
+        Some(rejected)
     }
 }
 
