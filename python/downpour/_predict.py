@@ -21,6 +21,7 @@ class Input(NamedTuple):
     #: A dot in the name selects a field of a struct.
     name: str
     #: `key` (one value or a list), `number`, `numbers` (a list) or `weights` (of another column).
+    #: A history may also have `times`, `parallel_numbers`, and the `time` of the prediction.
     kind: str
     #: The length of each list of `numbers`.
     length: int | None = None
@@ -243,7 +244,11 @@ def _plain(value: object) -> object:
     if isinstance(value, bytes):
         return value.decode()
     if isinstance(value, Iterable) and not isinstance(value, str):
-        return _plain(value.tolist()) if hasattr(value, "tolist") else list(map(_plain, value))
+        # `tolist` would turn timestamps in nanoseconds into integers of another unit.
+        has_timestamps = getattr(getattr(value, "dtype", None), "kind", None) == "M"
+        if hasattr(value, "tolist") and not has_timestamps:
+            return _plain(value.tolist())
+        return list(map(_plain, value))
     if _frames.is_missing(value):
         return None
     if isinstance(value, numbers.Integral) and not isinstance(value, bool):

@@ -93,7 +93,12 @@ pub(crate) struct Feature {
     hashed: bool,
     weighted: bool,
     keep: String,
+    along: Option<usize>,
 }
+
+/// The name, the kind, the history, the start and the end of a parallel column, and whether it is
+/// the time of its row.
+type Parallel<'a> = (&'a str, String, &'a str, usize, usize, bool);
 
 impl From<&downpour_features::Feature> for Feature {
     fn from(feature: &downpour_features::Feature) -> Self {
@@ -112,6 +117,7 @@ impl From<&downpour_features::Feature> for Feature {
             hashed,
             weighted,
             keep: variant_name(feature.keep),
+            along: feature.along,
         }
     }
 }
@@ -165,6 +171,7 @@ impl Schema {
     fn all_columns(&self) -> Vec<&str> {
         let mut columns = self.0.columns();
         columns.extend(self.0.features().iter().flat_map(downpour_features::Feature::columns));
+        columns.extend(self.0.parallel().iter().map(|parallel| parallel.column.as_str()));
         columns.into_iter().collect()
     }
 
@@ -182,10 +189,11 @@ impl Schema {
         })
     }
 
-    /// Returns the features whose values have the same rows as those of the feature at `index`.
+    /// Returns the features whose values have the same rows as those of the feature at `index`,
+    /// except those that only accompany a history.
     fn sharing_keys_with(&self, index: usize) -> Vec<&str> {
         let own = self.0.features().get(index);
-        let all = self.0.features().iter();
+        let all = self.0.features().iter().filter(|feature| feature.along.is_none());
         let sharing = all.filter(|other| own.is_some_and(|own| own.shares_keys_with(other)));
         sharing.map(|feature| feature.name.as_str()).collect()
     }
@@ -237,6 +245,16 @@ impl Schema {
     fn passthrough(&self) -> Vec<(&str, String)> {
         let all = self.0.passthrough().iter();
         all.map(|own| (own.column.as_str(), variant_name(own.content))).collect()
+    }
+
+    fn parallel(&self) -> Vec<Parallel<'_>> {
+        let all = self.0.parallel().iter().map(|parallel| {
+            let history = self.0.features()[parallel.history].name.as_str();
+            let kind = variant_name(parallel.kind);
+            let span = &parallel.span;
+            (parallel.name.as_str(), kind, history, span.start, span.end, parallel.now_of.is_some())
+        });
+        all.collect()
     }
 
     fn labels(&self) -> Vec<&str> {
@@ -302,6 +320,8 @@ pub(crate) struct Columns {
     numbers: Vec<f32>,
     missing_numbers: Vec<f32>,
     passthrough: Vec<Option<Arc<[u8]>>>,
+    times: Vec<i64>,
+    parallel_floats: Vec<f32>,
     labels: Vec<f32>,
     weights: Vec<f32>,
     users: Vec<u64>,
@@ -347,6 +367,8 @@ impl Columns {
             numbers: batch.numbers.clone(),
             missing_numbers: batch.missing_numbers.iter().copied().map(f32::from).collect(),
             passthrough: batch.passthrough.clone(),
+            times: batch.times.clone(),
+            parallel_floats: batch.parallel_floats.clone(),
             labels: batch.labels.clone(),
             weights: batch.weights.clone(),
             users: batch.users.clone(),
@@ -368,6 +390,8 @@ impl Columns {
             numbers: array(py, self.numbers).into_any().unbind(),
             missing_numbers: array(py, self.missing_numbers).into_any().unbind(),
             passthrough: self.passthrough.into_iter().map(|value| value.map(to_bytes)).collect(),
+            times: array(py, self.times).into_any().unbind(),
+            parallel_floats: array(py, self.parallel_floats).into_any().unbind(),
             labels: array(py, self.labels).into_any().unbind(),
             weights: array(py, self.weights).into_any().unbind(),
             users: key_array(py, self.users).into_any().unbind(),
@@ -392,6 +416,8 @@ pub(crate) struct ColumnArrays {
     missing_numbers: Py<PyAny>,
     /// The values of the passthrough columns, row-major.
     passthrough: Vec<Option<Py<PyBytes>>>,
+    times: Py<PyAny>,
+    parallel_floats: Py<PyAny>,
     labels: Py<PyAny>,
     weights: Py<PyAny>,
     users: Py<PyAny>,
@@ -403,8 +429,8 @@ pub(crate) struct ColumnArrays {
 impl ColumnArrays {
     #[new]
     #[pyo3(signature = (
-        *, size, epoch, values, lengths, value_weights, weighted, numbers, labels, weights, users,
-        missing_numbers, passthrough
+        *, size, epoch, values, lengths, value_weights, weighted, numbers, times, parallel_floats,
+        labels, weights, users, missing_numbers, passthrough
     ))]
     #[allow(clippy::too_many_arguments, reason = "Python passes them by name")]
     fn new(
@@ -415,6 +441,8 @@ impl ColumnArrays {
         value_weights: Py<PyAny>,
         weighted: Vec<bool>,
         numbers: Py<PyAny>,
+        times: Py<PyAny>,
+        parallel_floats: Py<PyAny>,
         labels: Py<PyAny>,
         weights: Py<PyAny>,
         users: Py<PyAny>,
@@ -434,6 +462,8 @@ impl ColumnArrays {
             numbers,
             missing_numbers,
             passthrough,
+            times,
+            parallel_floats,
             labels,
             weights,
             users,

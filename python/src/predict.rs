@@ -46,6 +46,9 @@ impl Model {
                 ColumnKind::Number => ("number", None),
                 ColumnKind::Numbers(length) => ("numbers", Some(length)),
                 ColumnKind::Weights => ("weights", None),
+                ColumnKind::Times => ("times", None),
+                ColumnKind::Time => ("time", None),
+                ColumnKind::ParallelNumbers => ("parallel_numbers", None),
             };
             (column.name.as_str(), kind, length)
         });

@@ -82,6 +82,12 @@ impl TrainBuilder {
     /// Fails if the features or options are invalid, if the data cannot be opened or fails its
     /// [checks](TrainBuilder::label_use), or if it differs from that of the job's other workers.
     pub fn start(self) -> Result<Steps> {
+        if self.features.has_parallel_columns() {
+            return Err(crate::Error::usage(
+                "the Rust SDK cannot train on the parallel columns of a history; remove `along` \
+                 and [[parallel]] from the schema, or use the Python SDK",
+            ));
+        }
         self.job.set_last_training(self.features, self.device);
         let inner = self.inner.start()?;
         handle_signals()?;

@@ -6,6 +6,7 @@ pub mod classes;
 pub mod column;
 pub(crate) mod encoded;
 pub mod hash;
+mod history;
 pub mod malformed;
 pub mod rules;
 
@@ -83,14 +84,20 @@ impl Encoder {
         let chunk = selected.as_ref().unwrap_or(chunk);
         let batch = &chunk.batch;
         let rows = Rows { encoder: self, split, batch, numbers: &chunk.rows };
+        rows.pad_parallel(out);
         for (index, feature) in self.schema.features().iter().enumerate() {
-            if let Some(target) = self.schema.target.filter(|target| target.list == index) {
+            if self.schema.has_parallel_columns(index) && self.schema.reads_feature(index) {
+                rows.history(index, out)?;
+            } else if let Some(target) = self.schema.target.filter(|target| target.list == index) {
                 let max_len = feature.max_len.map(|len| len.saturating_add(1));
                 let mut lists = Keys::default();
                 rows.keys(&Feature { max_len, ..feature.clone() }, &mut lists)?;
                 target.split(&lists, &mut out.features);
             } else if self.schema.reads_feature(index) {
-                rows.keys(feature, &mut out.features[index])?;
+                // A history appends the features along it.
+                if feature.along.is_none() {
+                    rows.keys(feature, &mut out.features[index])?;
+                }
             } else if !self.schema.is_target(index) {
                 for _ in 0..rows.count() {
                     out.features[index].end_row();

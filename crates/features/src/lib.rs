@@ -24,7 +24,8 @@ pub use encode::hash::Salt;
 pub use error::{Error, Result, did_you_mean};
 pub use schema::{
     Bucket, BucketSpec, ColumnSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec,
-    Label, LabelRule, LabelSpec, Number, NumberSpec, Objective, Pooling, SamplingCheck,
-    SamplingRate, Schema, Source, Spec, Transform, UnusedInputs,
+    Label, LabelRule, LabelSpec, Number, NumberSpec, Objective, Parallel, ParallelKind,
+    ParallelSpec, Pooling, SamplingCheck, SamplingRate, Schema, Source, Spec, TimeUnit, Transform,
+    UnusedInputs,
 };
 pub use split::{Chunk, Part, Split, delimited_field};

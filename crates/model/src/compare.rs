@@ -18,7 +18,7 @@ const MAY_CHANGE: [&str; 7] = ["file", "weight", "user", "table", "where", "colu
 const MAY_CHANGE_IN_LABEL: [&str; 4] =
     ["loss_weight", "positive_weight", "negative_weight", "optional"];
 /// Top-level settings that are compared as part of the inputs.
-const INPUTS: [&str; 6] = ["dim", "key", "bucket", "cross", "number", "label"];
+const INPUTS: [&str; 7] = ["dim", "key", "bucket", "cross", "number", "label", "parallel"];
 /// The settings of a feature that determine its keys.
 const KEY_SETTINGS: [&str; 4] = ["raw", "salt", "boundaries", "columns"];
 
@@ -78,17 +78,20 @@ pub enum InputKind {
     Number,
     /// A label.
     Label,
+    /// A parallel column of times, numbers or labels.
+    Parallel,
 }
 
 impl InputKind {
     /// All kinds, in the order in which differences are listed.
-    pub const ALL: [Self; 3] = [Self::Feature, Self::Number, Self::Label];
+    pub const ALL: [Self; 4] = [Self::Feature, Self::Number, Self::Label, Self::Parallel];
 
     fn noun(self) -> &'static str {
         match self {
             Self::Feature => "feature",
             Self::Number => "number",
             Self::Label => "label",
+            Self::Parallel => "parallel column",
         }
     }
 }
@@ -196,7 +199,7 @@ impl Resolved {
         let blocks = keys.chain(buckets).chain(spec.crosses.iter().map(|cross| json!(cross)));
         let features = blocks.zip(schema.features()).map(|(block, feature)| {
             let mut settings = without(block, &["columns", "last_of"]);
-            let described = without(describe::Feature::new(feature), &["bucket"]);
+            let described = without(describe::Feature::new(feature), &["bucket", "along"]);
             for (key, value) in described.as_object().into_iter().flatten() {
                 settings[if key == "cross" { "columns" } else { key.as_str() }] = value.clone();
             }
@@ -223,9 +226,15 @@ impl Resolved {
             }
             settings
         });
+        let parallel = spec.parallel.iter().map(|section| {
+            let mut settings = json!(section);
+            settings["name"] = section.name.as_deref().unwrap_or(&section.column).into();
+            settings
+        });
         let inputs = named(InputKind::Feature, features)
             .chain(named(InputKind::Number, numbers))
-            .chain(named(InputKind::Label, labels));
+            .chain(named(InputKind::Label, labels))
+            .chain(named(InputKind::Parallel, parallel));
         let mut missing = json!({"missing": set(&json!(spec.missing))});
         for (column, words) in schema.missing_by_column() {
             missing[format!("{column}.missing")] = set(&json!(words));

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use downpour_core::hash;
 use downpour_core::model::init::ELEMENT_STEP;
 use downpour_features::schema::Part;
-use downpour_features::{Bucket, Keep, Objective, Pooling, Salt, Schema, Source, Transform};
+use downpour_features::{
+    Bucket, Keep, Objective, ParallelSpec, Pooling, Salt, Schema, Source, Transform,
+};
 use serde::Serialize;
 
 /// The inputs and labels of a schema, with defaults applied and column ranges expanded.
@@ -18,6 +20,8 @@ pub struct Inputs<'a> {
     missing_by_column: BTreeMap<&'a str, &'a [String]>,
     features: Vec<Feature<'a>>,
     numbers: Vec<Number<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    parallel: Vec<ParallelSpec>,
     labels: Vec<&'a str>,
     objectives: Vec<Objective>,
 }
@@ -40,6 +44,9 @@ pub(crate) struct Feature<'a> {
     max_len: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     keep: Option<Keep>,
+    /// The index of the history.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    along: Option<usize>,
     /// `None` for raw keys.
     salt: Option<&'a str>,
     #[serde(flatten)]
@@ -111,6 +118,7 @@ impl<'a> Inputs<'a> {
             missing_by_column: schema.missing_by_column(),
             features: schema.features().iter().map(Feature::new).collect(),
             numbers: numbers.collect(),
+            parallel: schema.spec().parallel.clone(),
             labels: labels.clone().map(|label| label.name.as_str()).collect(),
             objectives: labels.map(|label| label.objective.unwrap_or_default()).collect(),
         }
@@ -145,6 +153,7 @@ impl<'a> Feature<'a> {
             pool: feature.pooling,
             max_len: feature.max_len,
             keep: (feature.keep == Keep::Last).then_some(Keep::Last),
+            along: feature.along,
             salt: salt.map(Salt::text),
             keys,
         }

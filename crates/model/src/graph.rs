@@ -133,6 +133,11 @@ pub enum Source {
         /// The features, each of which gives one number for each sample.
         features: Vec<String>,
     },
+    /// A parallel column of a history: times as 64-bit integers, or numbers.
+    Parallel {
+        /// The name of the column in the schema, as the only element.
+        features: Vec<String>,
+    },
     /// A tensor that cannot be computed from raw columns.
     Argument,
 }

@@ -89,16 +89,16 @@ impl Signature {
 
     /// Returns the signature of a model with the vectors `user` and `item`. The arguments name the
     /// features and numbers of each side. The first of `item` is the feature with the item's ID.
+    /// The parallel columns of a history are on its side.
     #[must_use]
     pub fn retriever(schema: &Schema, user: &[&str], item: &[&str]) -> Self {
         let mut signature = Self::default();
         for (vector, side, names) in [("user", Side::User, user), ("item", Side::Item, item)] {
             let output = Output { kind: OutputKind::Vectors, label: None, inferred: false };
             signature.outputs.insert(vector.into(), output);
-            let features =
-                schema.features().iter().filter(|feature| names.contains(&&*feature.name));
-            let keys = features
-                .flat_map(|feature| feature.columns().into_iter().chain(feature.weight_column()));
+            let features = schema.features().iter().enumerate();
+            let features = features.filter(|(_, feature)| names.contains(&&*feature.name));
+            let keys = features.flat_map(|(index, _)| schema.columns_with(index));
             let numbers = schema.numbers().iter().map(|number| number.column.as_str());
             for column in keys.chain(numbers.filter(|column| names.contains(column))) {
                 let known = signature.sides.entry(column.into()).or_insert(side);

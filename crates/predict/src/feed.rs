@@ -6,7 +6,7 @@ use std::ops::Range;
 use downpour_core::model::init::NormalSamples;
 use downpour_features::drift::Lookups;
 use downpour_features::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};
-use downpour_features::{Encoded, Pooling, Schema};
+use downpour_features::{Encoded, Parallel, ParallelKind, Pooling, Schema};
 
 use crate::fetch::FetchedRows;
 use crate::ids::Refusal;
@@ -24,6 +24,7 @@ enum Plan {
     MissingNumbers,
     Keys(Vec<Slots>),
     Lengths(Vec<usize>),
+    Parallel(Parallel),
 }
 
 struct Lookup {
@@ -158,6 +159,13 @@ impl Feed {
             Source::Lengths { features } => {
                 return Ok((Plan::Lengths(find(features)?), features.len()));
             }
+            Source::Parallel { features } => {
+                let mut inputs =
+                    schema.parallel().iter().filter(|own| own.kind != ParallelKind::Label);
+                let found = inputs.find(|own| features.first() == Some(&own.name));
+                let found = found.ok_or_else(|| format!("uses no parallel column {features:?}"))?;
+                return Ok((Plan::Parallel(found.clone()), found.span.len()));
+            }
             Source::Rows { parts } => parts,
         };
         let is_used = |index: usize| {
@@ -245,6 +253,7 @@ impl Feed {
             Plan::Numbers(range) => !numbers[range.clone()].contains(&false),
             Plan::MissingNumbers => !numbers.contains(&false),
             Plan::Keys(slots) => slots.iter().all(|&(feature, _)| features[feature]),
+            Plan::Parallel(parallel) => features[parallel.history],
             Plan::Lengths(own) => own.iter().all(|&feature| features[feature]),
         };
         self.inputs.iter().map(is_shared).collect()
@@ -344,6 +353,15 @@ impl Feed {
                 }
                 Values::Keys(out)
             }
+            Plan::Parallel(Parallel { kind: ParallelKind::Time, span, .. }) => {
+                let parts = batches.iter().map(|batch| (batch.times.as_slice(), batch.rows()));
+                Values::Keys(columns_of(parts, span))
+            }
+            Plan::Parallel(Parallel { span, .. }) => {
+                let parts =
+                    batches.iter().map(|batch| (batch.parallel_floats.as_slice(), batch.rows()));
+                Values::Floats(columns_of(parts, span))
+            }
             Plan::Lengths(features) => {
                 let mut out = Vec::with_capacity(count * width);
                 for (batch, row) in rows() {
@@ -355,6 +373,20 @@ impl Feed {
         };
         inputs.map(|index| &self.inputs[index]).map(values).collect()
     }
+}
+
+/// Joins some columns of row-major matrices, each of which comes with its number of rows.
+fn columns_of<'a, T: Copy + 'a>(
+    matrices: impl Iterator<Item = (&'a [T], usize)>,
+    span: &Range<usize>,
+) -> Vec<T> {
+    let mut joined = Vec::new();
+    for (matrix, rows) in matrices.filter(|&(_, rows)| rows > 0) {
+        for row in matrix.chunks(matrix.len() / rows) {
+            joined.extend_from_slice(&row[span.clone()]);
+        }
+    }
+    joined
 }
 
 impl Lookup {

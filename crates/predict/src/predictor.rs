@@ -263,6 +263,7 @@ impl Predictor {
         };
         (a.features(), &a.spec().missing, numbers(a), self.outputs())
             == (b.features(), &b.spec().missing, numbers(b), other.outputs())
+            && a.parallel() == b.parallel()
             && self.columns() == other.columns()
             && a.missing_by_column() == b.missing_by_column()
             && self.profile.fits(&other.profile)

@@ -2,7 +2,7 @@
 //!
 //! The network runs on synthetic rows, so the result does not depend on anyone's data.
 
-use downpour_features::{Encoded, Keys, Pooling};
+use downpour_features::{Encoded, Keys, ParallelKind, Pooling};
 use downpour_model::signature::{Side, Signature};
 
 use crate::{ColumnKind, Predictor, Result};
@@ -109,6 +109,24 @@ fn synthetic_rows(model: &Predictor, changed: Option<&str>) -> Result<Encoded> {
             // A network may read only whether a number is missing.
             let is_missing = reads_flags && row == 0 && changed == Some(number.column.as_str());
             *value = if is_missing { f32::NAN } else { ((row + shift(&number.column)) % 2) as f32 };
+        }
+    }
+    let (times_width, floats_width) = schema.parallel_widths();
+    for parallel in schema.parallel_inputs() {
+        let shift = shift(&schema.features()[parallel.history].name);
+        for row in 0..ROWS {
+            for at in parallel.span.clone() {
+                // The times rise up to that of the row, and a change also widens their gaps.
+                match parallel.kind {
+                    ParallelKind::Time => {
+                        rows.times[row * times_width + at] = ((row + at) << (8 * shift)) as i64;
+                    }
+                    ParallelKind::Number | ParallelKind::Label => {
+                        let value = (row + at + shift) % 2;
+                        rows.parallel_floats[row * floats_width + at] = value as f32;
+                    }
+                }
+            }
         }
     }
     Ok(rows)

@@ -412,7 +412,7 @@ impl Builder {
                 weights.transpose().map_err(|error| error.in_input(&format!("{name}{WEIGHTS}")))?;
             let has_several = (0..rows).any(|row| inputs.row(&values, row).len() > 1);
             let is_list = match column.kind {
-                ColumnKind::Number if has_several => {
+                ColumnKind::Number | ColumnKind::Time if has_several => {
                     return Err(Error::invalid("it takes one value per row").in_input(name));
                 }
                 ColumnKind::Numbers(_) => {

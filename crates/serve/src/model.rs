@@ -91,7 +91,11 @@ impl Model {
             ColumnKind::Key => tensor(&column.name, "BYTES", &[-1, -1]),
             ColumnKind::Number => tensor(&column.name, "FP64", &[-1, 1]),
             ColumnKind::Numbers(length) => tensor(&column.name, "FP64", &[-1, length.into()]),
-            ColumnKind::Weights => tensor(&column.name, "FP64", &[-1, -1]),
+            ColumnKind::Weights | ColumnKind::ParallelNumbers => {
+                tensor(&column.name, "FP64", &[-1, -1])
+            }
+            ColumnKind::Times => tensor(&column.name, "INT64", &[-1, -1]),
+            ColumnKind::Time => tensor(&column.name, "INT64", &[-1, 1]),
         });
         let outputs = self.predictor.outputs().iter();
         ModelMetadataResponse {

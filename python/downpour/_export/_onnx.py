@@ -103,6 +103,7 @@ class _Batch(Batch):
         self._prefix = prefix
         self._take = take
         self.epoch = batch.epoch
+        self.parallel = batch.parallel
         # A stream must not take an export's passes for those that train a batch.
         self.number = None
         self.sparse = take(prefix + "sparse", batch.sparse)
@@ -117,8 +118,13 @@ class _Batch(Batch):
         return self._batch
 
     def __getitem__(self, name: str) -> Tensor:
-        keys: Tensor = self._take(f"{self._prefix}keys.{name}", self._batch[name], "keys", [name])
-        return keys
+        kind = "keys"
+        if name in self._batch.parallel:
+            # A prediction has no labels.
+            kind = "argument" if self._batch.parallel[name].kind == "label" else "parallel"
+        prefix = self._prefix + ("labels" if kind == "argument" else kind)
+        values: Tensor = self._take(f"{prefix}.{name}", self._batch[name], kind, [name])
+        return values
 
     def ids(self, names: Sequence[str] | None = None) -> Tensor:
         names = list(names or self._batch.sparse.keys())
@@ -206,6 +212,7 @@ class Dense(torch.nn.Module):
             batch is not None
             and self.schema is not None
             and batch.features == self.schema.features
+            and tuple(batch.parallel.values()) == self.schema.parallel
             and batch.numbers.shape[1] == len(self.schema.numbers)
         )
         # Tensors that a schema has hashed or standardized are not raw columns.

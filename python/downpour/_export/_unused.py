@@ -79,8 +79,9 @@ def find(
     if not (features or numbers):
         # A request needs a column to have a number of rows.
         return UnusedInputs(features=[], numbers=[])
+    names = [own.name for own in schema.features] + [own.name for own in schema.parallel]
     return UnusedInputs(
-        features=[feature.name for feature in schema.features if feature.name not in features],
+        features=[name for name in names if name not in features],
         numbers=sorted(set(schema.numbers) - numbers),
     )
 
@@ -93,6 +94,7 @@ def _spans(
         feature.name: (feature.pooling == "padded" and feature.max_len) or 1
         for feature in schema.features
     }
+    slots |= {own.name: own.stop - own.start for own in schema.parallel}
     for name in description.get("features", ()):
         yield [name], 1 if description["kind"] == "lengths" else slots[name]
     for part in description.get("parts", ()):

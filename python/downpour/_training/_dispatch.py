@@ -40,6 +40,8 @@ class _Arrays(TypedDict):
     numbers: Floats
     missing_numbers: Floats
     passthrough: list[bytes | None]
+    times: NDArray[np.int64]
+    parallel_floats: Floats
     labels: Floats
     weights: Floats
     users: Keys
@@ -229,6 +231,8 @@ def _samples(
         numbers=columns.numbers[rows(columns.numbers)],
         missing_numbers=columns.missing_numbers[rows(columns.missing_numbers)],
         passthrough=passthrough[rows(passthrough)],
+        times=columns.times[rows(columns.times)],
+        parallel_floats=columns.parallel_floats[rows(columns.parallel_floats)],
         labels=columns.labels[rows(columns.labels)],
         weights=columns.weights[rows(columns.weights)],
         users=columns.users[rows(columns.users)],

@@ -73,6 +73,9 @@ class _RedirectedBatch(Batch):
         self.__class__ = Batch  # type: ignore[assignment]
 
     def __getitem__(self, name: str) -> Tensor:
+        if name in self.parallel:
+            # These have a fixed shape, like the numbers.
+            return Batch.__getitem__(self, name)
         return cast(Tensor, self.supplier.read(self, _Read("__getitem__", name))[0])
 
     def ids(self, names: Sequence[str] | None = None) -> Tensor:

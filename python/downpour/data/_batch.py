@@ -93,6 +93,7 @@ class Batch:
         size = columns.size
         self.features = schema.features
         self.number_names = schema.numbers
+        self.parallel = {own.name: own for own in schema.parallel}
         self.spec = schema.spec
         values = torch.from_numpy(columns.values)
         weights = _optional(columns.value_weights)
@@ -106,6 +107,8 @@ class Batch:
         self.missing_numbers = torch.from_numpy(columns.missing_numbers.reshape(self.numbers.shape))
         self._passthrough_types = schema.passthrough
         self._passthrough = columns.passthrough
+        self._times = _optional_matrix(columns.times, size)
+        self._parallel_floats = _optional_matrix(columns.parallel_floats, size)
         matrix = columns.labels.reshape(size, len(schema.labels))
         #: The values of each label, which stay on the host.
         self.host_labels: dict[str, Floats] = dict(zip(schema.labels, matrix.T, strict=True))
@@ -163,7 +166,11 @@ class Batch:
         """Returns a feature's index, its range in the values, and its lengths."""
         names = self.sparse.keys()
         if name not in names:
-            raise KeyError(f"the schema has no feature {name!r}; it has {', '.join(names)}")
+            if name in self.parallel:
+                history = self.parallel[name].along
+                raise KeyError(f"{name!r} has no keys; use batch[{name!r}], or name {history!r}")
+            known = ", ".join([*names, *self.parallel])
+            raise KeyError(f"the schema has no feature {name!r}; it has {known}")
         index = names.index(name)
         lengths = self.sparse.lengths().view(len(names), len(self))[index]
         return index, slice(*self._starts[index : index + 2]), lengths
@@ -174,10 +181,19 @@ class Batch:
         The shape is `[batch, max_len]` if the feature has `pool = "padded"`, and otherwise
         `[batch]`.
 
+        The name of a `[[parallel]]` column gives its values at the positions of its history, with
+        shape `[batch, max_len]`. Times are `int64` and numbers `float32`, both padded with 0. A
+        label is NaN where it is missing or padding. The time that `now` names has shape `[batch]`.
+
         Raises:
             KeyError: There is no such feature.
             ValueError: A sample has several values, and the feature is not padded.
         """
+        if name in self.parallel:
+            own = self.parallel[name]
+            matrix = self._times if own.kind == "time" else self._parallel_floats
+            assert matrix is not None
+            return matrix[:, own.start] if own.is_now else matrix[:, own.start : own.stop]
         index, span, lengths = self.locate(name)
         feature = self.features[index]
         values = self.sparse.values()[span]
@@ -298,8 +314,12 @@ def _optional(array: NDArray[np.generic]) -> Tensor | None:
     return torch.from_numpy(array) if array.size else None
 
 
+def _optional_matrix(array: NDArray[np.generic], rows: int) -> Tensor | None:
+    return torch.from_numpy(array.reshape(rows, -1)) if array.size else None
+
+
 def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:
-    """Moves the floats of a batch to `device`. The IDs stay where lookups need them."""
+    """Moves the floats and times of a batch to `device`. The IDs stay where lookups need them."""
 
     def receive(owner: object, name: str, original: Tensor, tensor: Tensor) -> None:
         if not tensor.is_cpu:
@@ -314,7 +334,7 @@ def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:
         batch.sparse = copy.copy(batch.sparse)
     for owner in (batch, batch.sparse):
         for name, value in vars(owner).items():
-            if isinstance(value, Tensor) and value.is_floating_point():
+            if isinstance(value, Tensor) and (value.is_floating_point() or name == "_times"):
                 upload.add(value, device, partial(receive, owner, name, value))
 
 
@@ -335,6 +355,8 @@ def example_batch(schema: Schema, columns: _native.Columns) -> Batch:
         numbers=np.tile(columns.numbers, 2),
         missing_numbers=np.tile(columns.missing_numbers, 2),
         passthrough=columns.passthrough * 2,
+        times=np.tile(columns.times, 2),
+        parallel_floats=np.tile(columns.parallel_floats, 2),
         labels=np.tile(columns.labels, 2),
         weights=np.tile(columns.weights, 2),
         users=np.tile(columns.users, 2),

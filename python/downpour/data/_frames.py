@@ -272,6 +272,6 @@ def to_text(value: object) -> str | bytes | None:
         return str(value)
     if isinstance(value, date | time):
         return value.isoformat()
-    if isinstance(value, float | np.floating | Decimal):
+    if isinstance(value, float | np.floating | Decimal | np.datetime64):
         return str(value)
     raise TypeError(f"a value of type {type(value).__name__} is not supported; convert it to text")

@@ -1,7 +1,8 @@
 """Some of the inputs of a batch as NumPy arrays, whose rows can be selected and joined."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,10 +11,13 @@ from downpour._base._device import Floats
 from downpour._native import PADDING, Columns
 from downpour.data._batch import Batch
 from downpour.data._keys import Keys
-from downpour.data._schema import Schema
+from downpour.data._schema import Parallel, Schema
 
 Indices = NDArray[np.int64]
 Mask = NDArray[np.bool_]
+#: Times or floats.
+Matrix = NDArray[np.generic]
+_Value = TypeVar("_Value", np.int64, np.float32)
 
 
 def ranges(starts: Indices, lengths: Indices) -> Indices:
@@ -89,10 +93,14 @@ class Lists:
 
 @dataclass(frozen=True)
 class Inputs:
-    """At least one feature, and `[rows, width]` numbers, by name. A missing number is NaN."""
+    """At least one feature, and `[rows, width]` numbers and parallel columns, by name.
+
+    A missing number is NaN.
+    """
 
     features: dict[str, Lists]
     numbers: dict[str, Floats]
+    parallel: dict[str, Matrix] = field(default_factory=dict)
 
     @staticmethod
     def of(batch: Batch, names: Collection[str] | None = None) -> "Inputs":
@@ -113,7 +121,12 @@ class Inputs:
             matrix = np.where(is_missing, np.float32(np.nan), matrix)
             columns = np.array(batch.number_names)
             numbers = {name: matrix[:, columns == name] for name in wanted}
-        return Inputs(features, numbers)
+        parallel = {
+            name: batch[name].detach().cpu().reshape(len(batch), -1).numpy()
+            for name in batch.parallel
+            if names is None or name in names
+        }
+        return Inputs(features, numbers, parallel)
 
     @staticmethod
     def join(parts: Sequence["Inputs"]) -> "Inputs":
@@ -121,23 +134,44 @@ class Inputs:
         return Inputs(
             {name: Lists.join([part.features[name] for part in parts]) for name in first.features},
             {name: np.vstack([part.numbers[name] for part in parts]) for name in first.numbers},
+            {name: np.vstack([part.parallel[name] for part in parts]) for name in first.parallel},
         )
 
     def __len__(self) -> int:
         return len(next(iter(self.features.values())).lengths)
 
     def __or__(self, other: "Inputs") -> "Inputs":
-        return Inputs(self.features | other.features, self.numbers | other.numbers)
+        return Inputs(
+            self.features | other.features,
+            self.numbers | other.numbers,
+            self.parallel | other.parallel,
+        )
 
     @property
     def names(self) -> set[str]:
-        return {*self.features, *self.numbers}
+        return {*self.features, *self.numbers, *self.parallel}
 
     def take(self, rows: Indices) -> "Inputs":
         return Inputs(
             {name: lists.take(rows) for name, lists in self.features.items()},
             {name: values[rows] for name, values in self.numbers.items()},
+            {name: values[rows] for name, values in self.parallel.items()},
         )
+
+    def keep_items(self, schema: Schema, history: str, keep: Mask) -> "Inputs":
+        """Keeps only the marked keys of a feature, and their values in its parallel columns."""
+        index = [feature.name for feature in schema.features].index(history)
+        names = [history, *(own.name for own in schema.features if own.along == index)]
+        features = {name: self.features[name].where(keep) for name in names}
+        parallel = {}
+        for own in schema.parallel:
+            if own.along == history and not own.is_now:
+                old = self.parallel[own.name]
+                places = np.arange(old.shape[1])
+                kept = old[places < self.features[history].lengths[:, None]][keep]
+                parallel[own.name] = new = np.full_like(old, _padding(own))
+                new[places < features[history].lengths[:, None]] = kept
+        return self | Inputs(features, {}, parallel)
 
     def to_batch(self, schema: Schema) -> Batch:
         """Returns a batch in which the other features are missing, and all else is 0."""
@@ -150,6 +184,8 @@ class Inputs:
             numbers[:, np.array(schema.numbers) == name] = values
         is_missing = np.isnan(numbers)
         defaults = np.array(schema.native.number_defaults(), np.float32)
+        times = [own for own in schema.parallel if own.kind == "time"]
+        floats = [own for own in schema.parallel if own.kind != "time"]
         absent = np.empty(0, np.float32)
         columns = Columns(
             size=size,
@@ -161,11 +197,23 @@ class Inputs:
             numbers=np.where(is_missing, defaults, numbers),
             missing_numbers=is_missing.astype(np.float32),
             passthrough=[],
+            times=self._joined(times, np.int64),
+            parallel_floats=self._joined(floats, np.float32),
             labels=np.zeros(size * len(schema.labels), np.float32),
             weights=absent,
             users=np.zeros(size if "user" in schema.spec else 0, np.int64),
         )
         return Batch(schema, columns)
+
+    def _joined(self, columns: Sequence[Parallel], dtype: type[_Value]) -> NDArray[_Value]:
+        matrix = np.empty((len(self), columns[-1].stop if columns else 0), dtype)
+        for own in columns:
+            matrix[:, own.start : own.stop] = self.parallel.get(own.name, _padding(own))
+        return matrix
+
+
+def _padding(column: Parallel) -> float:
+    return np.nan if column.kind == "label" else 0
 
 
 def chosen_rows(batch: Batch) -> Mask:

@@ -32,6 +32,14 @@ class ItemSide:
 
     def __init__(self, schema: Schema, names: Sequence[str]) -> None:
         self.signature = Signature.retriever(schema, names)
+        followers = [own for own in schema.features if own.along is not None]
+        histories = {schema.features[own.along or 0].name for own in followers}
+        histories.update(own.along for own in schema.parallel)
+        if lists := histories.union(own.name for own in followers).intersection(names):
+            raise ValueError(
+                f"item must not name {sorted(lists)}, because the item set stores no lists with "
+                "parallel columns; remove their `along` from the schema"
+            )
         self.schema = schema
         self.names = set(names)
         self.id = names[0]

@@ -29,6 +29,23 @@ class Feature(NamedTuple):
     weighted: bool
     #: The end of a list that `max_len` keeps: "first" or "last".
     keep: str = "first"
+    #: The index of the history for each of whose items the feature has one key.
+    along: int | None = None
+
+
+class Parallel(NamedTuple):
+    """A column of times, numbers or labels with one value for each item of a history."""
+
+    name: str
+    #: "time", "number" or "label".
+    kind: str
+    #: The name of the history.
+    along: str
+    #: Its columns among the times of a batch, or for another kind among its parallel floats.
+    start: int
+    stop: int
+    #: Whether it is the one time of each sample that the setting `now` names.
+    is_now: bool
 
 
 class LabelSpec(TypedDict, total=False):
@@ -55,6 +72,7 @@ class Spec(TypedDict, total=False):
     cross: list[dict[str, object]]
     number: list[dict[str, object]]
     label: list[LabelSpec]
+    parallel: list[dict[str, str]]
 
 
 class Schema:
@@ -68,6 +86,7 @@ class Schema:
         features: The sparse features, in the order of `Batch.sparse`.
         numbers: The name of each column of `Batch.numbers`.
         passthrough: The type of each passthrough column, "text" or "bytes", by its name.
+        parallel: The times, numbers and labels that accompany the items of a history.
         labels: The names of the labels.
         objectives: "binary" or "regression", for each label whose settings decide that.
         storage: The `Storage` of each table for which the schema has settings, by name.
@@ -107,6 +126,7 @@ class Schema:
         )
         self.numbers = tuple(source.numbers())
         self.passthrough = dict(source.passthrough())
+        self.parallel = tuple(map(Parallel._make, source.parallel()))
         self.labels = tuple(source.labels())
         self.objectives = source.objectives()
 
@@ -157,6 +177,8 @@ class Schema:
         optional = [] if trains else [self.spec.get("weight")]
         if not has_labels:
             optional += [label["column"] for label in self.spec.get("label", ())]
+            sections = self.spec.get("parallel", ())
+            optional += [own["column"] for own in sections if own["kind"] == "label"]
             optional.append(self.spec.get("user"))
         columns = self.native.columns()
         unread = [] if trains else sorted({*self.native.all_columns()} - {*columns})

@@ -36,7 +36,9 @@ impl InputTally {
             }
         }
         for (index, (feature, keys)) in schema.features().iter().zip(&batch.features).enumerate() {
-            if batch.rows() as u64 >= ROWS_MIN && feature.weight_column().is_none() {
+            // Weighted lists and the actions of a history may well repeat a key.
+            let may_repeat = feature.weight_column().is_some() || feature.along.is_some();
+            if batch.rows() as u64 >= ROWS_MIN && !may_repeat {
                 self.doubts.entry(index).or_insert_with(|| doubt(keys, batch.rows()));
             }
         }

@@ -129,14 +129,17 @@ pub(super) fn examine(
 fn row_hashes(encoded: &Encoded) -> Vec<u32> {
     let hash = |row: usize| {
         let keys = encoded.features.iter().flat_map(|feature| feature.row(row)).copied();
-        let values = [&encoded.numbers, &encoded.labels].into_iter().flat_map(|values| {
+        let times = encoded.times.len() / encoded.rows();
+        let times = encoded.times[row * times..][..times].iter().map(|time| time.cast_unsigned());
+        let floats = [&encoded.numbers, &encoded.labels, &encoded.parallel_floats];
+        let values = floats.into_iter().flat_map(|values| {
             let width = values.len() / encoded.rows();
             values[row * width..][..width].iter().map(|value| u64::from(value.to_bits()))
         });
         let width = encoded.passthrough.len() / encoded.rows();
         let texts = encoded.passthrough[row * width..][..width].iter().flatten();
         let values = values.chain(texts.map(|text| downpour_core::hash::fnv1a(FNV_OFFSET, text)));
-        keys.chain(values).fold(FNV_OFFSET, |hash, value| mix64(hash ^ value)) as u32
+        keys.chain(values).chain(times).fold(FNV_OFFSET, |hash, value| mix64(hash ^ value)) as u32
     };
     (0..encoded.rows()).map(hash).collect()
 }

@@ -159,6 +159,12 @@ impl Features {
         self
     }
 
+    /// Returns true if a history has parallel columns.
+    #[must_use]
+    pub fn has_parallel_columns(&self) -> bool {
+        !self.spec.parallel.is_empty() || self.spec.keys.iter().any(|key| key.along.is_some())
+    }
+
     /// Validates the features and resolves the table of each.
     ///
     /// # Errors

@@ -62,13 +62,7 @@ impl Bag<'_> {
                     same_count(items.len(), weights.len())?;
                 }
                 self.push(0..items.len(), out, |at| {
-                    let key = match items[at] {
-                        Part::Text(text) => {
-                            let text = self.rules.text(text, &mut scratch.text)?;
-                            text.map(|text| key_of(text, salt)).transpose()?
-                        }
-                        Part::Value(column, row) => column.key(row, salt, scratch)?,
-                    };
+                    let key = items[at].key(self.rules, salt, scratch)?;
                     self.weighted(key, |_| match weights[at] {
                         Part::Text(text) => parse_number(text).map(Some),
                         Part::Value(column, row) => column.number(row),
@@ -190,16 +184,35 @@ fn same_count(keys: usize, weights: usize) -> Result<(), Fault> {
     if keys == weights { Ok(()) } else { Err(format!("found {keys} keys but {weights} weights")) }
 }
 
-/// One key or weight of a feature that has a separator.
+/// One value of a list, or of a text that has a separator.
 #[derive(Clone, Copy)]
-enum Part<'c, 'a> {
+pub(super) enum Part<'c, 'a> {
     Text(&'a [u8]),
     /// A row of a column that is not text.
     Value(&'c Column<'a>, usize),
 }
 
+impl Part<'_, '_> {
+    /// Returns the key of this value, or `None` if it is missing.
+    #[inline]
+    pub(super) fn key(
+        self,
+        rules: &Rules,
+        salt: Option<&Salt>,
+        scratch: &mut Scratch,
+    ) -> Result<Option<u64>, Fault> {
+        match self {
+            Self::Text(text) => {
+                let text = rules.text(text, &mut scratch.text)?;
+                text.map(|text| key_of(text, salt)).transpose()
+            }
+            Self::Value(column, row) => column.key(row, salt, scratch),
+        }
+    }
+}
+
 /// Replaces `parts` with those of a row. A list has the same parts as its joined text.
-fn split<'c, 'a>(
+pub(super) fn split<'c, 'a>(
     column: &'c Column<'a>,
     row: usize,
     separator: &str,

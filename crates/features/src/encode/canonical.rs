@@ -161,7 +161,7 @@ pub struct Moment {
 
 impl Moment {
     /// Parses an ISO 8601 date, timestamp or time of day. Without a zone, it is in UTC.
-    fn parse(text: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let has_date = text.get(4) == Some(&b'-');
         let mut rest = Cursor(text);
         let mut seconds = 0;

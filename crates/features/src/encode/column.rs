@@ -1,8 +1,10 @@
 //! Reads an Arrow column as the type the schema needs: bytes to hash, numbers, raw keys or lists.
 
 mod convert;
+mod time;
 
 pub use convert::{VECTOR_FIELDS, is_vector};
+pub(crate) use time::time_of;
 
 use std::borrow::Cow;
 use std::fmt::Write as _;

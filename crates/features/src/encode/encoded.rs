@@ -1,7 +1,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::{Schema, Split};
+use crate::{ParallelKind, Schema, Split};
 
 /// A batch of model inputs. Features, numbers and labels follow the order of the [`Schema`].
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -15,6 +15,10 @@ pub struct Encoded {
     pub missing_numbers: Vec<bool>,
     /// Text and bytes, row-major with shape `[rows, schema.passthrough().len()]`. A null is `None`.
     pub passthrough: Vec<Option<Arc<[u8]>>>,
+    /// The padded [parallel columns](Schema::parallel) of times, side by side and row-major.
+    pub times: Vec<i64>,
+    /// The same for the parallel columns of numbers and labels.
+    pub parallel_floats: Vec<f32>,
     /// Labels, row-major with shape `[rows, schema.labels().len()]`. A missing label is NaN.
     pub labels: Vec<f32>,
     /// Sample weights, one per row. Empty if the schema has no weight column, in which case every
@@ -74,11 +78,11 @@ impl Keys {
         &self.keys[self.range(i)]
     }
 
-    /// Removes the keys that fail `keep` from every row.
-    pub fn retain(&mut self, keep: impl Fn(u64) -> bool) {
+    /// Removes the keys that `kept` does not mark from every row.
+    fn retain(&mut self, kept: &[bool]) {
         let all = std::mem::take(self);
         for row in 0..all.offsets.len() - 1 {
-            for at in all.range(row).filter(|&at| keep(all.keys[at])) {
+            for at in all.range(row).filter(|&at| kept[at]) {
                 self.keys.push(all.keys[at]);
                 self.weights.extend(all.weights.get(at));
             }
@@ -96,7 +100,7 @@ impl Keys {
         );
     }
 
-    fn extend(&mut self, source: &Keys, rows: Range<usize>) {
+    pub(crate) fn extend(&mut self, source: &Keys, rows: Range<usize>) {
         let before = self.keys.len();
         let first = source.offsets[rows.start];
         let keys = first as usize..source.offsets[rows.end] as usize;
@@ -206,6 +210,34 @@ impl Encoded {
         self.reorder(&rows);
     }
 
+    /// Removes the keys that fail `keep` from a feature, with their values in parallel columns.
+    pub fn retain_keys(&mut self, schema: &Schema, feature: usize, keep: impl Fn(u64) -> bool) {
+        let items = &self.features[feature];
+        let kept = Vec::from_iter(items.keys.iter().map(|&key| keep(key)));
+        let (times_width, floats_width) = schema.parallel_widths();
+        let lists = schema.parallel().iter().filter(|parallel| parallel.now_of.is_none());
+        for parallel in lists.filter(|parallel| parallel.history == feature) {
+            for row in 0..self.rows {
+                let kept = &kept[items.range(row)];
+                let span = parallel.span.clone();
+                match parallel.kind {
+                    ParallelKind::Time => {
+                        close_gaps(&mut self.times[row * times_width..][span], kept, 0);
+                    }
+                    kind => {
+                        let floats = &mut self.parallel_floats[row * floats_width..][span];
+                        close_gaps(floats, kept, kind.filler());
+                    }
+                }
+            }
+        }
+        for (index, other) in schema.features().iter().enumerate() {
+            if index == feature || (other.along == Some(feature) && schema.reads_feature(index)) {
+                self.features[index].retain(&kept);
+            }
+        }
+    }
+
     /// Removes the values that an encoder has added before it failed.
     pub fn discard_unfinished(&mut self, schema: &Schema) {
         for feature in &mut self.features {
@@ -217,6 +249,9 @@ impl Encoded {
         self.numbers.truncate(self.rows * schema.numbers().len());
         self.missing_numbers.truncate(self.numbers.len());
         self.passthrough.truncate(self.rows * schema.passthrough().len());
+        let (times_width, floats_width) = schema.parallel_widths();
+        self.times.truncate(self.rows * times_width);
+        self.parallel_floats.truncate(self.rows * floats_width);
         self.labels.truncate(self.rows * schema.labels().len());
         self.weights.truncate(self.rows);
         self.users.truncate(self.rows);
@@ -229,6 +264,8 @@ impl Encoded {
             + 4 * (self.numbers.len() + self.labels.len() + self.weights.len())
             + size_of_val(&self.passthrough[..])
             + self.passthrough.iter().flatten().map(|value| value.len()).sum::<usize>()
+            + size_of_val(&self.times[..])
+            + size_of_val(&self.parallel_floats[..])
             + size_of_val(&self.users[..])
             + size_of_val(&self.origins[..])
     }
@@ -258,6 +295,8 @@ impl Encoded {
         self.numbers.extend_from_slice(source.rows_in(&source.numbers, &rows));
         self.missing_numbers.extend_from_slice(source.rows_in(&source.missing_numbers, &rows));
         self.passthrough.extend_from_slice(source.rows_in(&source.passthrough, &rows));
+        self.times.extend_from_slice(source.rows_in(&source.times, &rows));
+        self.parallel_floats.extend_from_slice(source.rows_in(&source.parallel_floats, &rows));
         self.labels.extend_from_slice(source.rows_in(&source.labels, &rows));
         self.weights.extend_from_slice(source.rows_in(&source.weights, &rows));
         self.users.extend_from_slice(source.rows_in(&source.users, &rows));
@@ -295,6 +334,8 @@ impl Encoded {
         reorder(&mut self.numbers, order);
         reorder(&mut self.missing_numbers, order);
         reorder(&mut self.passthrough, order);
+        reorder(&mut self.times, order);
+        reorder(&mut self.parallel_floats, order);
         reorder(&mut self.labels, order);
         reorder(&mut self.weights, order);
         reorder(&mut self.users, order);
@@ -304,6 +345,16 @@ impl Encoded {
     pub(crate) fn end_rows(&mut self, count: usize) {
         self.rows += count;
     }
+}
+
+/// Moves the values that are `kept` to the front, and pads the rest.
+fn close_gaps<T: Copy>(values: &mut [T], kept: &[bool], padding: T) {
+    let mut end = 0;
+    for at in (0..kept.len()).filter(|&at| kept[at]) {
+        values[end] = values[at];
+        end += 1;
+    }
+    values[end..].fill(padding);
 }
 
 /// Moves row `order[i]` of a row-major matrix to row `i`.

@@ -66,6 +66,7 @@ impl Schema {
     pub fn require_used_columns(&self) -> Result<()> {
         let mut used = self.columns();
         used.extend(self.features.iter().flat_map(Feature::columns));
+        used.extend(self.parallel.iter().map(|parallel| parallel.column.as_str()));
         match self.spec.columns.iter().find(|column| !used.contains(&*column.name)) {
             Some(column) => Err(Error::schema(format!(
                 "[[column]] {:?} is not used by any input or label; give it the name that they use",

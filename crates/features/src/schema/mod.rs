@@ -2,6 +2,7 @@
 
 mod columns;
 mod label;
+mod parallel;
 mod passthrough;
 mod sampling;
 mod selection;
@@ -14,6 +15,7 @@ use std::path::Path;
 use downpour_core::model::pattern;
 use downpour_core::model::storage::Storage;
 pub use label::{Label, LabelRule, Objective};
+pub use parallel::{Parallel, ParallelKind, ParallelSpec, TimeUnit};
 pub use passthrough::Passthrough;
 pub use sampling::{SamplingCheck, SamplingRate};
 pub use selection::UnusedInputs;
@@ -43,6 +45,9 @@ pub struct Schema {
     passthrough: Vec<Passthrough>,
     labels: Vec<Label>,
     label_columns: Vec<String>,
+    parallel: Vec<Parallel>,
+    /// The indices of the features that have parallel columns.
+    histories: BTreeSet<usize>,
     storage: BTreeMap<String, Storage>,
     pub(crate) target: Option<Target>,
     condition: Option<Filter>,
@@ -66,6 +71,9 @@ pub struct Feature {
     pub max_len: Option<u32>,
     /// The end of a list that `max_len` keeps.
     pub keep: Keep,
+    /// The index of the history for each of whose keys this feature has one. A missing key is
+    /// then [padding](crate::pool::PADDING_KEY).
+    pub along: Option<usize>,
     pub source: Source,
 }
 
@@ -180,7 +188,8 @@ impl Schema {
         spec.encoding.take().map(check_encoding).transpose().map_err(|problem| {
             Error::schema(format!("{problem}; remove `encoding` from the schema"))
         })?;
-        let features = features(&spec, budget)?;
+        let mut features = features(&spec, budget)?;
+        parallel::align_features(&spec, &mut features)?;
         let mut numbers = Vec::new();
         for number in &spec.numbers {
             let std = number.std.unwrap_or(1.0);
@@ -232,6 +241,12 @@ impl Schema {
         }
         unique("feature", features.iter().map(|feature| &feature.name))?;
         unique("label", labels.iter().map(|label| &label.name))?;
+        let parallel = parallel::resolve(&spec, &features)?;
+        for column in &parallel {
+            budget.spend(&column.column, column.span.len(), size_of::<i64>())?;
+        }
+        let histories = features.iter().filter_map(|feature| feature.along);
+        let histories = histories.chain(parallel.iter().map(|column| column.history)).collect();
         let label_columns = labels.iter().map(|label| label.column.clone()).collect();
         let storage = storage(&spec, &features, budget)?;
         let target = Target::find(&spec, &features)?;
@@ -249,6 +264,8 @@ impl Schema {
             passthrough,
             labels,
             label_columns,
+            parallel,
+            histories,
             storage,
             target,
             condition,
@@ -258,7 +275,7 @@ impl Schema {
         };
         if schema.columns().contains("") {
             return Err(Error::schema(
-                "a [[key]], [[bucket]], [[number]] or [[label]] names no column",
+                "a [[key]], [[bucket]], [[number]], [[label]] or [[parallel]] names no column",
             ));
         }
         schema.tables()?;
@@ -293,8 +310,12 @@ impl Schema {
         spec.keys.iter_mut().for_each(|key| key.last_of = None);
         let numbers =
             self.numbers.iter().map(|number| Number { default: f32::NAN, ..number.clone() });
+        let mut unused = self.unused.clone();
+        let labels = self.parallel.iter().filter(|parallel| parallel.kind == ParallelKind::Label);
+        unused.features.extend(labels.map(|label| label.name.clone()));
         Self {
             spec,
+            unused,
             numbers: numbers.collect(),
             passthrough: Vec::new(),
             labels: Vec::new(),
@@ -405,6 +426,8 @@ impl Schema {
         let numbers = self.numbers.iter().filter(|number| self.uses_number(number));
         columns.extend(numbers.map(|number| number.column.as_str()));
         columns.extend(self.passthrough.iter().map(|passthrough| passthrough.column.as_str()));
+        let parallel = self.parallel.iter().filter(|parallel| self.reads_parallel(parallel));
+        columns.extend(parallel.map(|parallel| parallel.column.as_str()));
         columns.extend(self.labels.iter().map(|label| label.column.as_str()));
         columns.extend(self.spec.weight.as_deref());
         columns.extend(self.spec.user.as_deref());
@@ -491,6 +514,7 @@ fn features(spec: &Spec, budget: &mut Budget) -> Result<Vec<Feature>> {
                 pooling,
                 max_len: key.max_len,
                 keep: key.keep,
+                along: None,
                 source: Source::Column {
                     hash: (!key.raw).then(|| Salt::new(&salt)),
                     separator: key.separator.clone(),
@@ -526,6 +550,7 @@ fn features(spec: &Spec, budget: &mut Budget) -> Result<Vec<Feature>> {
                 pooling: Pooling::Sum,
                 max_len: None,
                 keep: Keep::First,
+                along: None,
                 source: Source::Bucket { bucket, salt },
                 name,
                 table,
@@ -556,6 +581,7 @@ fn features(spec: &Spec, budget: &mut Budget) -> Result<Vec<Feature>> {
             pooling: Pooling::Sum,
             max_len: None,
             keep: Keep::First,
+            along: None,
             source: Source::Cross {
                 parts: parts.collect(),
                 salt: Salt::new(spec.salt.as_ref().unwrap_or(&table)),

@@ -11,7 +11,7 @@ use crate::Result;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UnusedInputs {
-    /// The names of the features.
+    /// The names of the features and of the [parallel columns](Schema::parallel).
     pub features: BTreeSet<String>,
     /// The columns of the numbers.
     pub numbers: BTreeSet<String>,
@@ -30,10 +30,12 @@ impl Schema {
     /// and are encoded as missing.
     #[must_use]
     pub fn without(&self, unused: &UnusedInputs) -> Self {
-        Self { unused: unused.clone(), ..self.clone() }
+        let mut unused = unused.clone();
+        self.keep_histories(&mut unused);
+        Self { unused, ..self.clone() }
     }
 
-    /// Returns false if the feature has been [left out](Schema::without).
+    /// Returns false if the feature or parallel column has been [left out](Schema::without).
     #[must_use]
     pub fn uses_feature(&self, name: &str) -> bool {
         !self.unused.features.contains(name)
@@ -55,7 +57,8 @@ impl Schema {
     pub fn select(&self, columns: &[&str]) -> Result<Self> {
         let has = |column: &str| columns.contains(&column);
         let is_complete = |feature: &Feature| {
-            feature.columns().into_iter().chain(feature.weight_column()).all(has)
+            let history = feature.along.into_iter().flat_map(|at| self.features[at].columns());
+            feature.columns().into_iter().chain(feature.weight_column()).chain(history).all(has)
         };
         let mut spec =
             Spec { keys: Vec::new(), numbers: Vec::new(), tables: Vec::new(), ..self.spec.clone() };
@@ -84,6 +87,14 @@ impl Schema {
             content: passthrough.content,
         });
         spec.passthrough = passthrough.collect();
+        let has_target = spec.keys.iter().any(|key| key.last_of.is_some());
+        let mut lists = self.parallel.iter().filter(|parallel| parallel.now_of.is_none());
+        spec.parallel.retain_mut(|section| {
+            let Some(list) = lists.next() else { return false };
+            let gives_target = self.target.is_some_and(|target| target.list == list.history);
+            section.now.take_if(|now| !(has(now) || (has_target && gives_target)));
+            has(&list.column) && is_complete(&self.features[list.history])
+        });
         let mut crosses = self.features[self.features.len() - spec.crosses.len()..].iter();
         spec.crosses.retain(|_| crosses.next().is_some_and(is_complete));
         spec.buckets.retain(|bucket| has(&bucket.column));

@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::{Error, Objective, Result, SamplingRate};
+use crate::{Error, Objective, ParallelSpec, Result, SamplingRate};
 
 /// The contents of a schema file. See `docs/reference/schema.md` for each key.
 ///
@@ -44,6 +44,8 @@ pub struct Spec {
     pub passthrough: Vec<PassthroughSpec>,
     #[serde(rename = "label", skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<LabelSpec>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub parallel: Vec<ParallelSpec>,
     #[serde(rename = "table", skip_serializing_if = "Vec::is_empty")]
     pub tables: Vec<StorageSpec>,
 }
@@ -189,6 +191,9 @@ pub struct KeySpec {
     /// predictions then read this feature's own column.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_of: Option<String>,
+    /// The padded feature for each of whose keys this column has one value, such as an action.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub along: Option<String>,
 }
 
 /// The end of a list that `max_len` keeps. The keys stay in their order.

@@ -25,7 +25,10 @@ impl Target {
         }
         let fits = |list: &Feature| {
             let has_end = list.max_len.is_none() || list.keep == Keep::Last;
-            has_end && list.shares_keys_with(own) && list.columns() != own.columns()
+            has_end
+                && list.along.is_none()
+                && list.shares_keys_with(own)
+                && list.columns() != own.columns()
         };
         let list = features.iter().position(|list| list.name == *name && fits(list));
         let problem = "`last_of` must name a [[key]] of another column with the same table and \

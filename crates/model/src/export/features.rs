@@ -7,7 +7,7 @@ use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::Projection;
 use downpour_core::model::spec::Variable;
 use downpour_features::schema::Part;
-use downpour_features::{Schema, Source};
+use downpour_features::{ParallelKind, Schema, Source};
 use serde::{Deserialize, Serialize};
 
 use super::RowType;
@@ -67,6 +67,12 @@ pub enum ColumnKind {
     Numbers(u32),
     /// The weight of each key of another column.
     Weights,
+    /// The time of each item of a history, as exact integers or timestamps.
+    Times,
+    /// One such time, at which the model predicts.
+    Time,
+    /// A number for each item of a history.
+    ParallelNumbers,
 }
 
 /// The contents of `features.json`.
@@ -260,6 +266,14 @@ pub fn columns(schema: &Schema) -> Vec<Column> {
             })),
         }
     }
+    uses.extend(schema.parallel_inputs().map(|parallel| {
+        let kind = match parallel.kind {
+            ParallelKind::Time if parallel.now_of.is_some() => ColumnKind::Time,
+            ParallelKind::Time => ColumnKind::Times,
+            ParallelKind::Number | ParallelKind::Label => ColumnKind::ParallelNumbers,
+        };
+        (parallel.column.as_str(), kind)
+    }));
     let numbers = schema.numbers().iter().filter(|number| schema.uses_number(number));
     uses.extend(numbers.map(|number| {
         let list = number.element.map(|(_, length)| ColumnKind::Numbers(length));
@@ -269,6 +283,9 @@ pub fn columns(schema: &Schema) -> Vec<Column> {
     for (name, kind) in uses {
         match columns.iter_mut().find(|column| column.name == name) {
             Some(column) if kind == ColumnKind::Key => column.kind = kind,
+            Some(column) if (column.kind, kind) == (ColumnKind::Number, ColumnKind::Time) => {
+                column.kind = kind;
+            }
             Some(_) => {}
             None => columns.push(Column { name: name.into(), kind }),
         }

@@ -1,12 +1,13 @@
 //! Scores many candidates for one user, whose side is hashed, looked up and computed once.
 
 use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
 use arrow_schema::{DataType, Field, Schema};
 use downpour_features::drift::Lookups;
-use downpour_features::{Chunk, Encoded, Keys, Number};
+use downpour_features::{Chunk, Encoded, Keys, Number, ParallelKind};
 use parking_lot::Mutex;
 
 use super::split::split;
@@ -167,13 +168,19 @@ impl Predictor {
         let mut shared = Vec::new();
         // These columns are read for every row, for example as part of a cross with the item.
         let mut repeated = Vec::from_iter(schema.numbers().iter().map(|number| &*number.column));
-        for feature in schema.features() {
-            let weights = feature.weight_column();
-            let names = Vec::from_iter(feature.columns().into_iter().chain(weights));
+        for (index, feature) in schema.features().iter().enumerate() {
+            let names = schema.columns_with(index);
             let is_unused = !schema.uses_feature(&feature.name);
             let is_shared = is_unused || names.iter().all(|name| users.contains(name));
             shared.push(is_shared);
-            if !is_shared || weights.is_some() {
+            if !is_shared || feature.weight_column().is_some() {
+                repeated.extend(names);
+            }
+        }
+        // The lists of a history must have equal lengths, so one is never repeated alone.
+        for index in (0..shared.len()).filter(|&index| schema.has_parallel_columns(index)) {
+            let names = schema.columns_with(index);
+            if names.iter().any(|name| repeated.contains(name)) {
                 repeated.extend(names);
             }
         }
@@ -205,6 +212,17 @@ impl Predictor {
                 keys: keys.repeat(rows),
                 weights: weights.repeat(rows),
             };
+        }
+        let (times_width, floats_width) = schema.parallel_widths();
+        for parallel in schema.parallel_inputs().filter(|parallel| shared[parallel.history]) {
+            let span = &parallel.span;
+            match parallel.kind {
+                ParallelKind::Time => repeat_span(&first.times, &mut all.times, times_width, span),
+                ParallelKind::Number | ParallelKind::Label => {
+                    let floats = &mut all.parallel_floats;
+                    repeat_span(&first.parallel_floats, floats, floats_width, span);
+                }
+            }
         }
         let is_shared =
             |number: &Number| users.contains(&&*number.column) || !schema.uses_number(number);
@@ -279,6 +297,13 @@ impl Predictor {
             self.shared.feed.select(inputs, shared, &self.tables, fetched, &[batch], lookups);
         self.shared.damage.check()?;
         Ok(values)
+    }
+}
+
+/// Copies a part of `row` into all rows of a row-major matrix.
+fn repeat_span<T: Copy>(row: &[T], matrix: &mut [T], width: usize, span: &Range<usize>) {
+    for target in matrix.chunks_mut(width) {
+        target[span.clone()].copy_from_slice(&row[span.clone()]);
     }
 }
 

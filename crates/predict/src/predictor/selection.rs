@@ -167,7 +167,7 @@ impl Predictor {
         }
         let mut known = rows.clone();
         for feature in features {
-            known.features[feature].retain(is_known);
+            known.retain_keys(self.schema(), feature, is_known);
         }
         Ok(Some(known))
     }

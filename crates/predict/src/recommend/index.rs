@@ -426,6 +426,14 @@ impl Index {
         for (hasher, numbers) in hashers.iter_mut().zip(numbers) {
             hasher.write(bytemuck::cast_slice(numbers));
         }
+        let (times_width, floats_width) = self.model.schema().parallel_widths();
+        for (hasher, times) in hashers.iter_mut().zip(encoded.times.chunks(times_width.max(1))) {
+            times.hash(hasher);
+        }
+        let floats = encoded.parallel_floats.chunks(floats_width.max(1));
+        for (hasher, floats) in hashers.iter_mut().zip(floats) {
+            hasher.write(bytemuck::cast_slice(floats));
+        }
         for keys in &encoded.features {
             for (hasher, range) in hashers.iter_mut().zip(keys.offsets.windows(2)) {
                 let range = range[0] as usize..range[1] as usize;

@@ -182,6 +182,7 @@ pub(super) fn histories(model: &Predictor) -> Vec<(usize, &Feature)> {
     };
     let mut sharing = Vec::from_iter(features.iter().enumerate());
     sharing.retain(|(_, feature)| model.schema().uses_feature(&feature.name));
+    sharing.retain(|(_, feature)| feature.along.is_none());
     sharing.retain(|&(index, feature)| index != id && feature.shares_keys_with(&features[id]));
     // Without an item set, a table with other single values may hold all kinds of keys.
     let has_items = ItemSet::of(model).is_some() || sharing.iter().all(|(_, other)| is_list(other));
@@ -203,7 +204,7 @@ pub(super) fn skip_unknown_items(model: &Predictor, users: &mut Encoded) -> Resu
     let Some((table, features)) = skippable_histories(model) else { return Ok(()) };
     let rows = KeyRows::of_batch(model, users, features.iter().map(|&feature| (feature, table)))?;
     for index in features {
-        users.features[index].retain(|key| rows.is_known(table, key));
+        users.retain_keys(model.schema(), index, |key| rows.is_known(table, key));
     }
     Ok(())
 }

@@ -64,6 +64,10 @@ impl<'a> Towers<'a> {
                 onnx::Source::Keys { features } | onnx::Source::Lengths { features } => {
                     names.extend(features);
                 }
+                onnx::Source::Parallel { features } => {
+                    let read = schema.parallel().iter().filter(|own| features.contains(&own.name));
+                    names.extend(read.map(|own| &schema.features()[own.history].name));
+                }
                 onnx::Source::Numbers { range } => {
                     let [start, end] = range.unwrap_or([0, usize::MAX]);
                     let numbers = schema.numbers().iter().take(end).skip(start);
@@ -75,9 +79,10 @@ impl<'a> Towers<'a> {
                 onnx::Source::Argument => {}
             }
         }
-        for feature in schema.features().iter().filter(|feature| names.contains(&feature.name)) {
-            columns.extend(feature.columns());
-            columns.extend(feature.weight_column());
+        for (index, feature) in schema.features().iter().enumerate() {
+            if names.contains(&feature.name) {
+                columns.extend(schema.columns_with(index));
+            }
         }
         columns.retain(|name| model.columns().iter().any(|column| column.name == *name));
         Ok(Self { model, encoder: Encoder::new(schema.clone()), outputs, columns })

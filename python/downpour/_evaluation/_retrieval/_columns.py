@@ -82,6 +82,9 @@ def _with_whole_lists(selected: Schema, names: Collection[str]) -> Schema:
     for section, feature in zip(spec.get("key", ()), selected.features, strict=False):
         if feature.name in names and feature.max_len:
             section.update(pool="mean", max_len=None, keep="first")
+    # Parallel columns need a padded history, and name no items.
+    spec["key"] = [section for section in spec.get("key", ()) if "along" not in section]
+    spec.pop("parallel", None)
     return Schema(spec)
 
 

@@ -66,15 +66,16 @@ class Towers:
         return bool((np.linalg.norm(vectors - others, axis=1) <= limits).all())
 
     def without_unknown_items(self, batch: Batch) -> Batch:
-        """Removes the items without a row from the histories."""
-        shortened = {}
+        """Removes the items without a row from the histories and their parallel columns."""
+        inputs = None
         for name, lists in self._columns.histories(batch).items():
             is_known = self._have_rows(name, lists.keys)
             if not is_known.all():
-                shortened[name] = lists.where(is_known)
-        if not shortened:
+                inputs = Inputs.of(batch) if inputs is None else inputs
+                inputs = inputs.keep_items(self._columns.schema, name, is_known)
+        if inputs is None:
             return batch
-        changed = (Inputs.of(batch) | Inputs(shortened, {})).to_batch(self._columns.schema)
+        changed = inputs.to_batch(self._columns.schema)
         changed.labels = batch.labels
         changed.weights = batch.weights
         changed.users = batch.users
