@@ -44,6 +44,9 @@ struct Options {
     awaits_chief: bool,
     #[pyo3(default)]
     smallest_batch: usize,
+    /// The size down to which the batches of small data are halved.
+    #[pyo3(default)]
+    batch_size_min: Option<usize>,
     sharing: Option<Json<Sharing>>,
 }
 
@@ -104,6 +107,7 @@ impl Running {
             .train(paths, features)
             .on_nonfinite(state.on_nonfinite())
             .smallest_batch(options.smallest_batch)
+            .batch_size_min(options.batch_size_min)
             .options(&train_options)?;
         if let Some(Json(validation)) = options.validation {
             builder = builder
@@ -330,6 +334,14 @@ impl Loop {
             owned.shared.explain(event)
         };
         wait_polling(py, receive, || on_wait.call0().map(drop))?.into_object(py)
+    }
+
+    /// Returns the size of a full batch, if this is a training loop that reads data.
+    fn batch_size(&self, py: Python<'_>) -> PyResult<Option<usize>> {
+        self.with(py, |running, _| match running {
+            Running::Training(steps) => Ok(Some(steps.batch_size())),
+            _ => Ok(None),
+        })
     }
 
     /// Returns true if this training loop continues one that was left before its end.

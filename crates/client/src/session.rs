@@ -508,6 +508,11 @@ impl Session {
         self.0.progress.lock().get_or_insert_default().input_changes = changes;
     }
 
+    /// Sets whether the next renewal reports that this worker's loop may stop early.
+    pub fn set_may_stop_early(&self, may_stop: bool) {
+        self.0.progress.lock().get_or_insert_default().may_stop_early = may_stop;
+    }
+
     /// Carries over the rolled-back pushes of an earlier session that this one continues. They are
     /// included in [`Session::rolled_back`] and reported to the coordinators.
     pub fn inherit_rolled_back(&self, earlier: Vec<RolledBack>) {

@@ -262,8 +262,12 @@ pub struct ValidationOptions {
     pub monitor: Option<String>,
     /// The margin by which a score must beat the best one.
     pub min_delta: f64,
-    /// The number of validations without improvement that stop training.
+    /// The number of validations without a gain that stop training.
     pub patience: Option<u32>,
+    /// The number of steps without a gain that a stop also needs.
+    pub patience_steps: u64,
+    /// The smallest improvement that is a gain, as a share of the gains so far.
+    pub min_gain: f64,
     /// Whether training ends with the best model.
     pub keep_best: bool,
     /// The factor by which a plateau lowers the rates. This field or the next enables that.
@@ -281,6 +285,8 @@ impl Default for ValidationOptions {
             monitor: None,
             min_delta: 0.0,
             patience: None,
+            patience_steps: 0,
+            min_gain: 0.0,
             keep_best: false,
             plateau_factor: None,
             plateau_patience: None,
@@ -306,6 +312,8 @@ impl ValidationOptions {
             monitor: self.monitor.as_deref().map(|text| parse("monitor", text)).transpose()?,
             min_delta: self.min_delta,
             patience: self.patience,
+            patience_steps: self.patience_steps,
+            min_gain: self.min_gain,
             keep_best: self.keep_best || self.patience.is_some(),
             plateau: reduces.then(|| Plateau {
                 factor: self.plateau_factor.unwrap_or(default.factor),

@@ -116,6 +116,8 @@ pub struct StartPosition {
     pub done: bool,
     /// True if the data is a stream, which has no epochs and no last task.
     pub is_stream: bool,
+    /// The number of samples in a full batch of this loop.
+    pub batch_size: usize,
 }
 
 /// The data of a task queue.
@@ -310,6 +312,7 @@ impl Tasks {
                 .map(|(uri, name)| (name.to_owned(), uri.to_owned())),
             done: leases.is_finished(),
             is_stream: plan.is_stream(),
+            batch_size,
         };
         let share_max =
             streaming.map_or_else(|| Streaming::default().max_malformed, |own| own.max_malformed);

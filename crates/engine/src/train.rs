@@ -5,6 +5,7 @@
 //! [`ManualLoop`] is for callers that read their own data.
 
 mod backlog;
+mod batch_size;
 mod checks;
 mod chief;
 mod covered;
@@ -96,6 +97,7 @@ pub struct TrainBuilder {
     source: Box<dyn Source>,
     checks: CheckOptions,
     read_options: ReadOptions,
+    batch_size_min: Option<usize>,
     options: LoopOptions,
     log_every: Every,
     restart_schedule: bool,
@@ -174,6 +176,7 @@ impl Job {
             source: Box::new(source),
             checks: CheckOptions::TRAINING,
             read_options: TrainBuilder::READ_DEFAULT,
+            batch_size_min: None,
             options: LoopOptions::default(),
             log_every: TrainBuilder::LOG_EVERY_DEFAULT,
             restart_schedule: false,
@@ -245,6 +248,8 @@ impl TrainBuilder {
         let finished_paths = self.source.paths().filter(|paths| paths.stream.is_none());
         let validation = self.validation_plan()?;
         let (layout, mut data) = self.check_data()?;
+        let largest = self.read_options.batch_size;
+        self.read_options.batch_size = self.batch_size_for(&data, largest)?;
         let best_location =
             match self.options.validation.as_ref().is_some_and(Validation::keeps_best) {
                 true => BestModel::default_location(
@@ -259,6 +264,7 @@ impl TrainBuilder {
             // Another worker has just started the run, with another version of a table.
             Err(_) if self.pin_data().unwrap_or(false) => {
                 (_, data) = self.check_data()?;
+                self.read_options.batch_size = self.batch_size_for(&data, largest)?;
                 self.join(validation, first_save)?
             }
             joined => joined?,
@@ -301,6 +307,8 @@ impl TrainBuilder {
         let pipeline_depth = self.options.depth;
         let settings = LoopSettings { paths, batch_size, epochs, shuffle, seed, pipeline_depth };
         self.job.log_loop_start(clock, Some(settings));
+        self.job.session().set_may_stop_early(self.may_stop_early());
+        self.watch_memorizing(&data, &tasks)?;
         let metrics = MetricsLogger::new(
             (self.options.out.as_deref(), appends),
             self.log_every,
@@ -326,20 +334,6 @@ impl TrainBuilder {
         self.job.report_check(&data)?;
         self.read_options.row_bytes = data.row_bytes();
         Ok((layout, data))
-    }
-
-    /// Estimates the total number of samples at the end of training, if the files have row counts.
-    /// This covers all workers.
-    fn planned_samples(
-        &self,
-        data: &DataCheck,
-        start_position: &StartPosition,
-    ) -> Result<Option<u64>> {
-        let rows: Option<u64> = data.dataset().splits()?.iter().map(|split| split.rows).sum();
-        Ok(rows.filter(|_| !start_position.is_stream).map(|rows| {
-            let rows = (rows as f64 * data.selected_share()) as u64;
-            rows.saturating_mul(self.read_options.epochs.max(start_position.epochs))
-        }))
     }
 }
 
@@ -750,7 +744,7 @@ impl Steps {
     }
 
     /// Returns a lower bound of the samples that all workers have trained, and the total at the end
-    /// of training if the files have row counts.
+    /// of training if the files have row counts and the loop cannot stop early.
     #[must_use]
     pub fn job_samples(&self) -> (u64, Option<u64>) {
         self.context.metrics.lock().job_samples()

@@ -103,6 +103,7 @@ fn response() -> v1::GetClusterResponse {
         network_bound: true,
         waits: Vec::new(),
         input_changes: 0,
+        may_stop_early: false,
     };
     let session = v1::SessionView {
         session: 4,

@@ -14,7 +14,7 @@ pub struct Validation {
     pub validations: u64,
     /// The best score so far.
     pub best: Option<BestScore>,
-    /// Number of validations since the last improvement.
+    /// Number of validations since the last improvement that counted as a gain.
     pub without_improvement: u32,
     /// The multiplier of all learning rates, which plateaus lower.
     pub lr_scale: f64,
@@ -69,10 +69,7 @@ impl fmt::Display for BestScore {
 impl fmt::Display for Validation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { validations, without_improvement, .. } = self;
-        write!(
-            f,
-            "validations: {validations}, the last {without_improvement} without improvement"
-        )?;
+        write!(f, "validations: {validations}, the last {without_improvement} without a gain")?;
         if self.lr_scale != 1.0 {
             write!(f, "; learning rate x {}", self.lr_scale as f32)?;
         }

@@ -12,6 +12,7 @@ use super::{Failure, Journal, KnownProgress, Ledger, Tasks};
 use crate::Result;
 use crate::connection::{Connection, InFlight, InFlightGuard, with_session_error};
 use crate::events::Events;
+use crate::metrics::MemorizingCheck;
 
 /// The cumulative progress of this process's training loops.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +42,8 @@ pub(crate) struct Loops {
     /// Where the last training loop ended.
     progress: Mutex<TrainProgress>,
     known_progress: Arc<Mutex<KnownProgress>>,
+    /// It outlasts a loop, because a program may run one for each epoch.
+    memorizing: Arc<Mutex<MemorizingCheck>>,
 }
 
 impl Loops {
@@ -57,6 +60,7 @@ impl Loops {
             active: InFlight::default(),
             progress: Mutex::default(),
             known_progress: Arc::default(),
+            memorizing: Arc::default(),
         }
     }
 
@@ -117,6 +121,10 @@ impl Loops {
 
     pub(crate) fn set_progress(&self, progress: TrainProgress) {
         *self.progress.lock() = progress;
+    }
+
+    pub(crate) fn memorizing(&self) -> &Arc<Mutex<MemorizingCheck>> {
+        &self.memorizing
     }
 
     pub(crate) fn known_progress(&self) -> &Arc<Mutex<KnownProgress>> {

@@ -1,8 +1,11 @@
 //! Connects the checks of the data and of the loss to a loop.
 
-use downpour_data::{LabelUse, LargeValues};
+use downpour_data::{DataCheck, LabelUse, LargeValues};
 
+use super::batch_size::epoch_samples;
 use super::{Steps, TrainBuilder};
+use crate::metrics::TrainedData;
+use crate::tasks::Tasks;
 use crate::{Error, Result};
 
 impl TrainBuilder {
@@ -16,6 +19,19 @@ impl TrainBuilder {
     pub fn label_use(mut self, labels: LabelUse) -> Self {
         self.checks.labels = labels;
         self
+    }
+
+    /// Tells the check for memorized IDs which data the loop trains.
+    pub(super) fn watch_memorizing(&self, data: &DataCheck, tasks: &Tasks) -> Result<()> {
+        let plan = tasks.plan();
+        // Without a shuffle, the first samples of an epoch may just be easier than the last.
+        let applies = plan.shuffled && !plan.is_stream() && !data.schema().labels().is_empty();
+        let trained = epoch_samples(data)?.filter(|_| applies).map(|samples| {
+            let features = data.schema().features().iter().map(|feature| feature.name.clone());
+            TrainedData { id: plan.data.clone(), samples, features: features.collect() }
+        });
+        self.job.loops().memorizing().lock().start_loop(trained, plan.seed);
+        Ok(())
     }
 }
 
@@ -39,7 +55,16 @@ impl Steps {
         Some(message)
     }
 
+    fn warn_of_memorizing(&self) {
+        let Some(message) = self.job.loops().memorizing().lock().take_warning() else { return };
+        // A retriever is meant to store the few items of each user.
+        if self.job.model_record().signature().is_ok_and(|signature| signature.sides.is_empty()) {
+            self.job.warning_log().warn("memorizing", &message);
+        }
+    }
+
     pub(super) fn check_training_loss(&self, has_ended: bool) {
+        self.warn_of_memorizing();
         let mut losses = self.context.losses.lock();
         if self.context.trains && (losses.is_due() || has_ended) {
             let is_finished = has_ended && !self.job.stopping();

@@ -37,9 +37,16 @@ pub struct Validation {
     pub monitor: Option<Monitor>,
     /// A score is an improvement only if it beats the best one by more than this. Default: 0.
     pub min_delta: f64,
-    /// Stops the job after this many consecutive validations without improvement. Implies
-    /// `keep_best`. Default: never.
+    /// Stops the job after this many consecutive validations without a [gain](Self::min_gain).
+    /// Implies `keep_best`. Default: never.
     pub patience: Option<u32>,
+    /// The job stops only once all workers together have also taken this many steps since the last
+    /// gain. On small data, a few validations are too few steps to show a trend. Default: 0.
+    pub patience_steps: u64,
+    /// An improvement is a gain if it beats the last gain by this share of what the score has
+    /// gained since the first validation, or of the score itself if that is less. A smaller one
+    /// still becomes the best model, but uses up patience. Default: 0.
+    pub min_gain: f64,
     /// Lowers the learning rate when the score stops improving. Default: never.
     pub plateau: Option<Plateau>,
     /// Takes a checkpoint after each improvement, validates once more after the last epoch, and
@@ -215,9 +222,10 @@ pub(super) struct State {
     /// The number of validations so far.
     pub(super) validations: u64,
     pub(super) best: Option<BestScore>,
-    /// Consecutive validations without improvement.
+    /// Consecutive validations without a gain.
     without_improvement: u32,
-    /// The same count, but since the last reduction of the learning rate.
+    last_gain: Option<Gain>,
+    /// Consecutive validations without improvement since the last reduction of the learning rate.
     on_plateau: u32,
     /// The multiplier of all learning rates.
     pub(super) lr_scale: f64,
@@ -229,6 +237,26 @@ pub(super) struct State {
     import: Option<u64>,
     /// The [`Rates::id`] that `lr_scale` applies to.
     rates: u64,
+}
+
+/// A validation that has renewed the patience. See [`Validation::min_gain`].
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
+struct Gain {
+    value: f64,
+    /// The [`Observed::steps`] at that time.
+    steps: u64,
+    /// The first of the scores that `value` was compared with.
+    first_value: f64,
+}
+
+impl Gain {
+    /// Returns true if `value`, which is the best score so far, is a further gain.
+    fn is_beaten_by(&self, value: f64, min_gain: f64) -> bool {
+        // The gain so far has the unit of any metric, and ignores an offset such as the AUC of 0.5.
+        // But it overstates the scale of a loss that began far too high.
+        let scale = (self.value - self.first_value).abs().min(self.value.abs());
+        (value - self.value).abs() >= min_gain * scale
+    }
 }
 
 /// The learning rates that the training programs have declared.
@@ -244,6 +272,8 @@ pub(super) struct Rates {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Observed {
     pub(super) clock: u64,
+    /// The steps of all workers together, if [`Validation::patience_steps`] needs them.
+    pub(super) steps: u64,
     pub(super) epoch: u64,
     /// Changes with every import.
     pub(super) import: Option<u64>,
@@ -256,6 +286,7 @@ impl Default for State {
             validations: 0,
             best: None,
             without_improvement: 0,
+            last_gain: None,
             on_plateau: 0,
             lr_scale: 1.0,
             last: Value::Null,
@@ -289,6 +320,8 @@ impl Validation {
             monitor: None,
             min_delta: 0.0,
             patience: None,
+            patience_steps: 0,
+            min_gain: 0.0,
             plateau: None,
             keep_best: false,
             paths: None,
@@ -308,6 +341,13 @@ impl Validation {
                 format!("the minimum delta is {}, but must be 0 or more", self.min_delta)
             }
             () if self.patience == Some(0) => "the patience must be at least 1".into(),
+            () if !(0.0..=1.0).contains(&self.min_gain) => {
+                format!("the minimum gain is {}, but must be between 0 and 1", self.min_gain)
+            }
+            () if self.patience.is_none() && (self.patience_steps > 0 || self.min_gain > 0.0) => {
+                let [steps, gain] = ["patience_steps", "min_gain"].map(Setting::Named);
+                format!("{steps} and {gain} require {}", Setting::Patience)
+            }
             () if !(factor > 0.0 && factor < 1.0) => {
                 format!("the plateau factor is {factor}, but must be above 0 and below 1")
             }
@@ -338,7 +378,7 @@ impl State {
         &mut self,
         options: &Validation,
         metrics: &Value,
-        Observed { clock, epoch, import, rates }: Observed,
+        Observed { clock, steps, epoch, import, rates }: Observed,
     ) -> Result<Decision> {
         let monitor = options.monitor.clone().unwrap_or_else(|| Monitor::default_for(metrics));
         let decides =
@@ -373,12 +413,23 @@ impl State {
             true => value > best.value + options.min_delta,
             false => value < best.value - options.min_delta,
         });
+        match self.last_gain.filter(|_| best.is_some()) {
+            Some(last) if !(decision.improved && last.is_beaten_by(value, options.min_gain)) => {
+                self.without_improvement += 1;
+                decision.stop = steps.saturating_sub(last.steps) >= options.patience_steps
+                    && options.patience.is_some_and(|limit| self.without_improvement >= limit);
+            }
+            last => {
+                let first_value = last.map_or(value, |last| last.first_value);
+                self.last_gain = Some(Gain { value, steps, first_value });
+                self.without_improvement = 0;
+            }
+        }
         if decision.improved {
             self.best = Some(BestScore { monitor, value, clock, epoch, saved });
-            (self.without_improvement, self.on_plateau) = (0, 0);
+            self.on_plateau = 0;
             return Ok(decision);
         }
-        self.without_improvement += 1;
         self.on_plateau += 1;
         if let Some(plateau) = options.plateau.filter(|plateau| self.on_plateau > plateau.patience)
         {
@@ -392,7 +443,6 @@ impl State {
             }
             self.on_plateau = 0;
         }
-        decision.stop = options.patience.is_some_and(|limit| self.without_improvement >= limit);
         Ok(decision)
     }
 }
@@ -411,12 +461,13 @@ mod tests {
         Observed { rates: Rates { id: 1, highest: 0.2 }, ..Observed::default() }
     }
 
-    /// Returns the decision and the learning rate scale after each AUC.
+    /// Returns the decision and the learning rate scale after each AUC. They are 10 steps apart.
     fn run(options: &Validation, scores: &[f64]) -> Vec<(Decision, f64)> {
         let mut state = State::default();
         let observe = |auc: &f64| {
             let metrics = json!({"auc": auc, "accuracy": 0.5, "rmse": 0.5});
-            let decision = state.observe(options, &metrics, observed()).unwrap();
+            let observed = Observed { steps: 1000 + 10 * state.validations, ..observed() };
+            let decision = state.observe(options, &metrics, observed).unwrap();
             state = serde_json::from_str(&serde_json::to_string(&state).unwrap()).unwrap();
             (decision, state.lr_scale)
         };
@@ -429,6 +480,35 @@ mod tests {
         let decisions = run(&options, &[f64::NAN, 0.7, 0.6, f64::NAN, f64::NAN, 0.7]);
         let stops: Vec<bool> = decisions.iter().map(|(decision, _)| decision.stop).collect();
         assert_eq!(stops, [false, false, false, false, false, true]);
+    }
+
+    fn first_stop(options: &Validation, scores: &[f64]) -> Option<usize> {
+        run(options, scores).iter().position(|(decision, _)| decision.stop)
+    }
+
+    #[test]
+    fn stop_needs_both_the_validations_and_the_steps() {
+        let scores = [0.7, 0.6, 0.6, 0.8, 0.6, 0.6, 0.6, 0.6, 0.6];
+        let stop = |patience, patience_steps| {
+            let options = Validation { patience: Some(patience), patience_steps, ..options() };
+            first_stop(&options, &scores)
+        };
+        assert_eq!([stop(2, 0), stop(2, 40), stop(5, 40)], [Some(2), Some(7), Some(8)]);
+    }
+
+    #[test]
+    fn small_improvements_are_kept_and_add_up_to_a_gain() {
+        let options = Validation { patience: Some(2), min_gain: 0.1, ..options() };
+        let scores = [0.7, 0.8, 0.806, 0.812, 0.813, 0.814];
+        assert_eq!(first_stop(&options, &scores), Some(5));
+        assert!(run(&options, &scores).iter().all(|(decision, _)| decision.improved));
+    }
+
+    #[test]
+    fn loss_that_began_far_too_high_still_gains() {
+        let monitor = "auc:min".parse().ok();
+        let options = Validation { patience: Some(1), min_gain: 0.1, monitor, ..options() };
+        assert_eq!(first_stop(&options, &[1000.0, 2.0, 1.0, 0.99]), Some(3));
     }
 
     #[test]

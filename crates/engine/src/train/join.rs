@@ -8,6 +8,7 @@ use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::progress::JobProgress;
 use downpour_core::protocol::task_queue::order_id;
 use downpour_core::setting::Setting;
+use downpour_data::DataCheck;
 use downpour_data::stream::Start;
 
 use super::{TrainBuilder, Validation};
@@ -144,6 +145,20 @@ impl TrainBuilder {
         }
         *dataset = Arc::new(paths.files(&layout.schema)?);
         Ok(true)
+    }
+
+    /// Estimates the total number of samples at the end of training, if the files have row counts
+    /// and the loop cannot stop early. This covers all workers.
+    pub(super) fn planned_samples(
+        &self,
+        data: &DataCheck,
+        start_position: &StartPosition,
+    ) -> Result<Option<u64>> {
+        let rows: Option<u64> = data.dataset().splits()?.iter().map(|split| split.rows).sum();
+        Ok(rows.filter(|_| !start_position.is_stream && !self.may_stop_early()).map(|rows| {
+            let rows = (rows as f64 * data.selected_share()) as u64;
+            rows.saturating_mul(self.read_options.epochs.max(start_position.epochs))
+        }))
     }
 
     /// Joins the job's task queue.

@@ -208,6 +208,7 @@ impl ManualLoop {
         let source = GradientSource {
             clock: self.clock,
             progress: self.epoch,
+            epoch: 0,
             samples,
             batch,
             unseen_pushes: 0,

@@ -32,6 +32,7 @@ use crate::asynchrony::Asynchrony;
 use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, TableGradient};
 use crate::connection::{Connection, InFlight, with_session_error};
 use crate::job::Job;
+use crate::metrics::MemorizingCheck;
 use crate::spec::{Layout, TableHandle};
 use crate::tasks::{KnownProgress, Trials};
 use crate::variables::{DenseVariable, LrScales, Optimizers};
@@ -102,6 +103,7 @@ pub(crate) struct Context {
     pub(crate) on_nonfinite: OnNonFinite,
     pub(crate) metrics: Mutex<MetricsLogger>,
     pub(crate) losses: Mutex<LossCheck>,
+    memorizing: Arc<Mutex<MemorizingCheck>>,
     pub(crate) dense: Vec<DenseVariable>,
     pub(crate) optimizers: Optimizers,
     /// Number of open steps.
@@ -160,6 +162,8 @@ pub(super) struct GradientSource<'a> {
     pub(super) clock: u64,
     /// The progress through the data before the step, in epochs.
     pub(super) progress: f32,
+    /// The epoch of `batch`, counted from 0.
+    pub(super) epoch: u64,
     pub(super) samples: u64,
     /// Empty if the caller supplied the data.
     pub(super) batch: &'a Encoded,
@@ -185,6 +189,7 @@ impl Context {
             open: if metrics.is_some() { job.loops().open_steps().clone() } else { Arc::default() },
             metrics: Mutex::new(metrics.unwrap_or_else(MetricsLogger::disabled)),
             losses: Mutex::default(),
+            memorizing: job.loops().memorizing().clone(),
             dense: match job.session().is_in_group() {
                 true => Vec::new(),
                 false => job.variables().dense_variables(),
@@ -318,6 +323,8 @@ impl Context {
         if not_finite.is_none() {
             let gradient_norm = (tables.squares() + dense.squares()).sqrt();
             self.losses.lock().add_step(source.batch, mean_weight, loss, gradient_norm);
+            let keys = source.batch.features.iter().map(|feature| feature.keys.as_slice());
+            self.memorizing.lock().add_step(source.epoch, source.batch.rows(), loss, keys);
         }
         let record = StepRecord {
             clock: push.clock,
@@ -677,6 +684,7 @@ impl Step {
         GradientSource {
             clock,
             progress: self.progress,
+            epoch: self.epoch,
             samples: self.samples,
             batch: &self.batch,
             unseen_pushes: self.unseen_pushes,

@@ -90,6 +90,11 @@ impl TrainBuilder {
         self
     }
 
+    /// Returns true if the epochs are only an upper limit, so that the end is unknown.
+    pub(super) fn may_stop_early(&self) -> bool {
+        self.options.validation.as_ref().is_some_and(|validation| validation.patience.is_some())
+    }
+
     /// Checks the validation options before the loop joins the task queue.
     pub(super) fn validation_plan(&self) -> Result<Option<ValidationPlan>> {
         let Some(validation) = &self.options.validation else { return Ok(None) };
@@ -327,8 +332,12 @@ impl Steps {
         let mut state = state.clone();
         let clock = view.clock;
         let epoch = tasks.epochs_done();
-        let observed =
-            Observed { clock, epoch, import: best_model.last_import()?, rates: rates(&self.job) };
+        let steps = match options.patience_steps {
+            0 => 0,
+            _ => self.job.loops().job_progress()?.steps,
+        };
+        let import = best_model.last_import()?;
+        let observed = Observed { clock, steps, epoch, import, rates: rates(&self.job) };
         let Decision { metric, value, improved, stop, forgot_best, rate_exhausted } =
             state.observe(options, &line.clone().into(), observed)?;
         let report = json!(line);

@@ -103,8 +103,9 @@ impl Display<'_> {
 /// The progress of the workers that are training a job.
 struct Totals {
     workers: usize,
-    /// The finished tasks and all tasks, over all epochs, if the workers use the task queue.
-    tasks: Option<(u64, u64)>,
+    /// The finished tasks and all tasks, over all epochs, if the workers use the task queue. The
+    /// total is unknown if they may stop early.
+    tasks: Option<(u64, Option<u64>)>,
     clock: u64,
     samples: u64,
     samples_per_s: f64,
@@ -118,9 +119,13 @@ impl Totals {
         let workers: Vec<_> = job.sessions.iter().filter(is_worker).collect();
         let uses_queue =
             workers.iter().any(|worker| worker.tasks_leased > 0 || worker.tasks_done > 0);
+        let has_end = |worker: &&v1::SessionView| {
+            worker.progress.as_ref().is_none_or(|report| !report.may_stop_early)
+        };
         let tasks = job.task_queue.as_ref().filter(|_| uses_queue).and_then(|queue| {
             let plan = queue.plan.as_ref().filter(|_| queue.stream.is_none())?;
-            Some((queue.tasks_done, plan.epochs.saturating_mul(plan.tasks.into())))
+            let total = plan.epochs.saturating_mul(plan.tasks.into());
+            Some((queue.tasks_done, workers.iter().all(has_end).then_some(total)))
         });
         let reports = workers.iter().filter_map(|worker| worker.progress.as_ref());
         let reports: Vec<_> = reports.filter(|report| report.clock > 0).collect();
@@ -215,7 +220,10 @@ mod tests {
             Some(v1::TaskQueueView { plan: Some(plan), tasks_done: 5, ..Default::default() });
         job.sessions[2].tasks_leased = 1;
         let totals = Totals::of(&job).unwrap();
-        assert_eq!(totals.tasks, Some((5, 12)));
+        assert_eq!(totals.tasks, Some((5, Some(12))));
         assert_eq!(totals.detail(), "loss 0.2500, 1,600 samples/s, step 7, 3 workers");
+
+        job.sessions[2].progress.as_mut().unwrap().may_stop_early = true;
+        assert_eq!(Totals::of(&job).unwrap().tasks, Some((5, None)));
     }
 }
