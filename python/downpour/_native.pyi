@@ -202,6 +202,7 @@ class Columns:
         labels: _Floats,
         weights: _Floats,
         users: _Keys,
+        groups: _Keys,
         missing_numbers: _Floats,
         passthrough: Sequence[bytes | None],
     ) -> Columns: ...
@@ -233,6 +234,8 @@ class Columns:
     def weights(self) -> _Floats: ...
     @property
     def users(self) -> _Keys: ...
+    @property
+    def groups(self) -> _Keys: ...
     @property
     def extents(self) -> list[tuple[int, int]]: ...
     @property

@@ -325,6 +325,7 @@ pub(crate) struct Columns {
     labels: Vec<f32>,
     weights: Vec<f32>,
     users: Vec<u64>,
+    groups: Vec<u64>,
     order: RowOrder,
 }
 
@@ -372,6 +373,7 @@ impl Columns {
             labels: batch.labels.clone(),
             weights: batch.weights.clone(),
             users: batch.users.clone(),
+            groups: batch.groups.clone(),
             order,
         }
     }
@@ -395,6 +397,7 @@ impl Columns {
             labels: array(py, self.labels).into_any().unbind(),
             weights: array(py, self.weights).into_any().unbind(),
             users: key_array(py, self.users).into_any().unbind(),
+            groups: key_array(py, self.groups).into_any().unbind(),
             order: Some((self.order.data, array(py, self.order.positions).into_any().unbind())),
         }
     }
@@ -421,6 +424,7 @@ pub(crate) struct ColumnArrays {
     labels: Py<PyAny>,
     weights: Py<PyAny>,
     users: Py<PyAny>,
+    groups: Py<PyAny>,
     /// The data's ID and the position of each row. `None` for rows that Python has assembled.
     order: Option<(u64, Py<PyAny>)>,
 }
@@ -430,7 +434,7 @@ impl ColumnArrays {
     #[new]
     #[pyo3(signature = (
         *, size, epoch, values, lengths, value_weights, weighted, numbers, times, parallel_floats,
-        labels, weights, users, missing_numbers, passthrough
+        labels, weights, users, groups, missing_numbers, passthrough
     ))]
     #[allow(clippy::too_many_arguments, reason = "Python passes them by name")]
     fn new(
@@ -446,6 +450,7 @@ impl ColumnArrays {
         labels: Py<PyAny>,
         weights: Py<PyAny>,
         users: Py<PyAny>,
+        groups: Py<PyAny>,
         missing_numbers: Py<PyAny>,
         passthrough: Vec<Option<Py<PyBytes>>>,
     ) -> Self {
@@ -467,6 +472,7 @@ impl ColumnArrays {
             labels,
             weights,
             users,
+            groups,
             order: None,
         }
     }

@@ -1,3 +1,4 @@
+mod lists;
 mod read_ahead;
 
 use std::collections::VecDeque;
@@ -8,6 +9,7 @@ use downpour_features::{Encoded, Encoder, Finished, Result, Split};
 use downpour_threads::Pool;
 
 use crate::{Dataset, InputWatcher};
+pub(crate) use lists::list_error;
 use read_ahead::{Piece, SplitRows, Upcoming, read_ahead};
 
 /// An iterator over the rows of some splits, in their order and in batches of a fixed size.

@@ -30,6 +30,7 @@ mod catalog;
 mod check;
 pub mod generate;
 mod list_lengths;
+mod lists;
 mod number_sample;
 mod order;
 pub mod profile;
@@ -56,7 +57,7 @@ pub use source::nested::select_columns;
 pub use source::row_numbers::{describe_rows, encode_from_file, row_in_file};
 pub use source::safetensors::TensorFile;
 pub use source::selector::{permanent_path, selected_path};
-pub use source::split::{BatchReader, Dataset, prefetching};
+pub use source::split::{BatchReader, Dataset, Neighbors, prefetching};
 pub use split_reader::SplitReader;
 pub use tasks::{EpochBatches, EpochOptions, TaskLayout, TaskReader, permutation, read_epoch};
 pub use vectors::{VectorFiles, VectorTarget, Vectors};
@@ -65,3 +66,5 @@ pub use vectors::{VectorFiles, VectorTarget, Vectors};
 const CHUNK_ROWS_MAX: usize = 1024;
 /// A text chunk ends once it reaches this many bytes, regardless of its row count.
 const CHUNK_BYTES_MAX: usize = 4 << 20;
+/// Ends the message about a malformed record, if the schema has a `group`.
+const LIST_SKIPPED: &str = ". The rest of its list is skipped too";

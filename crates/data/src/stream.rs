@@ -9,6 +9,7 @@ mod delta;
 mod folder;
 mod kafka;
 mod librdkafka;
+mod lists;
 mod outage;
 mod pieces;
 mod sketch;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use downpour_core::setting::Setting;
+use downpour_features::encode::lists::ListId;
 use downpour_features::{Encoded, Error, Result, Schema};
 use downpour_store::BucketPath;
 use serde::Serialize;
@@ -97,6 +99,7 @@ pub struct Block {
 pub struct Record {
     /// The index of its file, split or partition in the task, and its number there.
     place: (u32, u64),
+    list: ListId,
     /// When it was written, in milliseconds since the Unix epoch, or 0 if unknown.
     pub written_ms: u64,
     pub content: Content,
@@ -109,7 +112,7 @@ pub enum Content {
     Row(usize),
     /// The record is invalid. The message names its partition and offset, or its row.
     Malformed(String),
-    /// The record does not meet the schema's condition.
+    /// The record does not meet the schema's condition, or its list has a malformed record.
     Excluded,
 }
 
@@ -139,8 +142,8 @@ pub trait Stream: Send + Sync {
         Ok(target.into())
     }
 
-    /// Reads a task. Every block but the last has `block_rows` records. They and their order
-    /// depend only on the task, so that every worker derives the same steps.
+    /// Reads a task. Every block but the last has `block_rows` records, or as many whole lists as
+    /// fit. They and their order depend only on the task, so every worker derives the same steps.
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks>;
 
     /// Returns some recent records for checks and statistics, or `None` if there are none yet.

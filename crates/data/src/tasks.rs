@@ -19,12 +19,14 @@ mod layout;
 use std::ops::Range;
 use std::sync::Arc;
 
+use downpour_features::encode::lists::too_long;
 use downpour_features::{Encoded, Encoder, Finished, Result, Schema, Split};
 use downpour_threads::DECODING;
 
 use buffer::ShuffleBuffer;
 pub use layout::{TaskLayout, permutation};
 
+use crate::batches::list_error;
 use crate::{Batches, Dataset, InputWatcher, prefetching};
 
 /// Reads the tasks of one epoch, in any order. It keeps at most two buffers in memory.
@@ -127,18 +129,22 @@ impl TaskReader {
     }
 
     /// Appends rows of the task to `batch` until that has `batch_size` slots or the task ends.
-    /// Returns true if the task has more rows.
+    /// Returns true if the task has more rows. With a `group`, it appends only whole lists.
     ///
     /// `observe` receives all rows that are decoded, including those of the buffer's other tasks.
     ///
     /// # Errors
-    /// Fails if a split of the task's buffer cannot be read or encoded.
+    /// Fails if a split of the task's buffer cannot be read or encoded, or if a list is scattered
+    /// or longer than a batch.
     pub fn fill(
         &mut self,
         batch: &mut Encoded,
         batch_size: usize,
         mut observe: impl FnMut(&Encoded),
     ) -> Result<bool> {
+        if self.schema.spec().group.is_some() {
+            return self.fill_with_lists(batch, batch_size, observe);
+        }
         while self.available(&mut observe)? > 0
             && let Some(buffer) = &self.current
         {
@@ -154,6 +160,38 @@ impl TaskReader {
             if !self.unread.is_empty() && batch.rows() > 0 {
                 return Ok(true);
             }
+        }
+        Ok(false)
+    }
+
+    fn fill_with_lists(
+        &mut self,
+        batch: &mut Encoded,
+        batch_size: usize,
+        mut observe: impl FnMut(&Encoded),
+    ) -> Result<bool> {
+        while self.available(&mut observe)? > 0
+            && let Some(ShuffleBuffer { block, lists, .. }) = &self.current
+        {
+            let start = self.unread.start;
+            let first = lists.partition_point(|list| list.end <= start);
+            let stop = lists.partition_point(|list| list.end <= self.unread.end);
+            let mut has_rows = batch.rows() > 0;
+            // A skipped list always fits, because no batch may consist only of skipped records.
+            for list in &lists[first..stop] {
+                let rows = block.rows_of(list.clone());
+                if rows.len() > batch_size {
+                    return Err(list_error(block, rows.start, too_long(batch_size)));
+                }
+                if has_rows && !rows.is_empty() && batch.slots() + list.end - start > batch_size {
+                    batch.extend_slots(block, start..list.start);
+                    self.unread.start = list.start;
+                    return Ok(true);
+                }
+                has_rows |= !rows.is_empty();
+            }
+            batch.extend_slots(block, self.unread.clone());
+            self.unread.start = self.unread.end;
         }
         Ok(false)
     }
@@ -174,8 +212,13 @@ impl TaskReader {
     }
 
     fn select_rows(&mut self) {
-        let block_rows = self.current.as_ref().map_or(0, |buffer| buffer.block.slots());
-        self.unread = self.layout.rows_of(self.position, block_rows);
+        self.unread = match &self.current {
+            None => 0..0,
+            Some(buffer) if buffer.lists.is_empty() => {
+                self.layout.rows_of(self.position, buffer.block.slots())
+            }
+            Some(buffer) => self.layout.rows_of_lists(self.position, &buffer.lists),
+        };
         let skipped = self.skip_rows.min(self.unread.len() as u64);
         self.unread.start += skipped as usize;
         self.skip_rows -= skipped;
@@ -204,7 +247,8 @@ pub type EpochBatches = Box<dyn Iterator<Item = Result<Encoded>> + Send>;
 
 /// Reads all rows of `splits`, for a reader that shares them with no other.
 ///
-/// Only the last batch may be short. It may be empty if it only reports [`Encoded::finished`].
+/// Only the last batch may be short, unless the schema has a `group`. A batch may be empty if it
+/// only reports [`Encoded::finished`].
 ///
 /// # Errors
 /// Fails if the dataset cannot list its splits.
@@ -218,7 +262,7 @@ pub fn read_epoch(
     if seed.is_none() {
         let splits = prefetching(dataset.clone(), splits);
         let batches = Batches::new(dataset, Encoder::new(schema), splits, batch_size);
-        return Ok(Box::new(batches.in_pool(&DECODING)));
+        return Ok(batches.in_pool(&DECODING).with_whole_lists());
     }
     let layout = TaskLayout::new(dataset.as_ref(), &splits, batch_size, row_bytes, seed)?;
     let mut reader = TaskReader::new(dataset, schema, splits, layout, epoch);

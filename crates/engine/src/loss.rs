@@ -26,12 +26,20 @@ impl Targets {
     /// batch's own in training: see [`Step::mean_weight`](crate::Step::mean_weight).
     ///
     /// # Errors
-    /// Fails if a binary label is outside [0, 1], where the cross-entropy is unbounded below.
+    /// Fails if a binary label is outside [0, 1], where the cross-entropy is unbounded below, or
+    /// if an objective compares the rows of a list.
     pub fn new(schema: &Schema, batch: &Encoded, mean_weight: f64) -> Result<Self> {
         let mut values = vec![0.0; batch.labels.len()];
         let mut weights = values.clone();
         let width = schema.labels().len();
         for (column, label) in schema.labels().iter().enumerate() {
+            if label.ranks() {
+                return Err(Error::usage(format!(
+                    "label {:?}: only `job.fit` in Python has the pairwise and listwise losses; \
+                     use that, compute the loss yourself, or set another `objective`",
+                    label.name
+                )));
+            }
             let rows = (0..batch.rows()).filter(|row| !batch.labels[row * width + column].is_nan());
             let sample_weight = |row: usize| batch.weights.get(row).map_or(1.0, |&w| f64::from(w));
             let total = rows.clone().count() as f64 * mean_weight;

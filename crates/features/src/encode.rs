@@ -7,6 +7,7 @@ pub mod column;
 pub(crate) mod encoded;
 pub mod hash;
 mod history;
+pub mod lists;
 pub mod malformed;
 pub mod rules;
 
@@ -111,7 +112,10 @@ impl Encoder {
             rows.weights(name, &mut out.weights)?;
         }
         if let Some(name) = &self.schema.spec().user {
-            rows.users(name, &mut out.users)?;
+            rows.ids(name, "the user ID is missing", &mut out.users)?;
+        }
+        if let Some(name) = &self.schema.spec().group {
+            rows.ids(name, "the ID of the row's list is missing", &mut out.groups)?;
         }
         let origin = |&row| crate::Origin { split: split.clone(), row };
         out.origins.extend(chunk.rows.iter().map(origin));
@@ -354,14 +358,14 @@ impl<'a> Rows<'a> {
         Ok(())
     }
 
-    fn users(&self, name: &str, out: &mut Vec<u64>) -> Result<()> {
+    fn ids(&self, name: &str, if_missing: &str, out: &mut Vec<u64>) -> Result<()> {
         let column = self.column(name)?;
         let salt = Salt::new("");
         let mut scratch = Scratch::default();
         for i in 0..self.count() {
-            let user = column.text(i, &mut scratch).map_err(self.fault(i, name))?;
-            let user = user.ok_or_else(|| self.fault(i, name)("the user ID is missing".into()))?;
-            out.push(salt.key(user));
+            let id = column.text(i, &mut scratch).map_err(self.fault(i, name))?;
+            let id = id.ok_or_else(|| self.fault(i, name)(if_missing.into()))?;
+            out.push(salt.key(id));
         }
         Ok(())
     }

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use crate::{ModelSpec, describe};
 
 /// Top-level settings that may differ between runs.
-const MAY_CHANGE: [&str; 7] = ["file", "weight", "user", "table", "where", "column", "passthrough"];
+const MAY_CHANGE: [&str; 8] =
+    ["file", "weight", "user", "group", "table", "where", "column", "passthrough"];
 /// Label settings that may differ between runs.
 const MAY_CHANGE_IN_LABEL: [&str; 4] =
     ["loss_weight", "positive_weight", "negative_weight", "optional"];

@@ -80,7 +80,8 @@ impl Signature {
         let mut signature = Self::default();
         for label in schema.labels() {
             let objective = label.objective.unwrap_or_default();
-            let kind = if objective == Objective::Regression { OutputKind::Values } else { kind };
+            let has_values = objective == Objective::Regression || objective.ranks();
+            let kind = if has_values { OutputKind::Values } else { kind };
             signature.outputs.insert(label.name.clone(), Output::of_label(&label.name, kind));
             signature.objectives.insert(label.name.clone(), objective);
         }
@@ -142,7 +143,7 @@ impl Signature {
             }
         }
         for (label, &objective) in &given.objectives {
-            if self.objectives.get(label) != Some(&Objective::Regression) {
+            if objective.ranks() || self.objectives.get(label) != Some(&Objective::Regression) {
                 self.objectives.insert(label.clone(), objective);
             }
         }
@@ -151,7 +152,9 @@ impl Signature {
             if objective == Some(&Objective::Multiclass) {
                 continue;
             }
-            if let Some(label) = output.binary_label() {
+            if objective.is_some_and(|objective| objective.ranks()) {
+                output.kind = OutputKind::Values;
+            } else if let Some(label) = output.binary_label() {
                 self.objectives.insert(label.into(), Objective::Binary);
             } else if objective == Some(&Objective::Regression) {
                 output.kind = OutputKind::Values;

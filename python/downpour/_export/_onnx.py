@@ -110,7 +110,7 @@ class _Batch(Batch):
         self.numbers = take(prefix + "numbers", batch.numbers, "numbers")
         flags = batch.missing_numbers
         self.missing_numbers = take(prefix + "missing_numbers", flags, "missing_numbers")
-        for name in ("labels", "weights", "users"):
+        for name in ("labels", "weights", "users", "groups"):
             setattr(self, name, take(prefix + name, getattr(batch, name)))
         self.loss_weights = take(prefix + "loss_weights", batch.weights)
 

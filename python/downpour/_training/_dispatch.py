@@ -45,6 +45,7 @@ class _Arrays(TypedDict):
     labels: Floats
     weights: Floats
     users: Keys
+    groups: Keys
 
 
 @dataclass(frozen=True)
@@ -184,11 +185,17 @@ def follow(group: GroupOwner) -> Generator[Start | Part | End, None, None]:
 def divide(
     step: _native.LoopStep, ranks: int, smallest: int, progress: float, plateau_scale: float
 ) -> list[Part]:
-    """Returns a part of `smallest` or more samples for each rank. Sizes differ by at most 1."""
+    """Returns a part of `smallest` or more samples for each rank.
+
+    Sizes differ by at most 1, or by as much as whole lists require.
+    """
     columns = step.columns
     assert columns is not None, "this loop reads its own data"
     count = min(ranks, columns.size // smallest)
     bounds = [-(-columns.size * rank // count) for rank in range(count + 1)]
+    if len(columns.groups):
+        bounds = _between_lists(bounds, columns.groups, smallest)
+        count = len(bounds) - 1
     ranges = list(itertools.pairwise(bounds))
     ranges += ranges[:1] * (ranks - count)
     # The values are ordered by feature, and then by sample.
@@ -205,6 +212,18 @@ def divide(
         )
         for rank, (start, stop) in enumerate(ranges)
     ]
+
+
+def _between_lists(bounds: list[int], groups: Keys, smallest: int) -> list[int]:
+    """Moves each bound to the nearest start of a list, and removes those of too small parts."""
+    size = len(groups)
+    starts = np.flatnonzero(groups[1:] != groups[:-1]) + 1
+    moved = [0]
+    for bound in bounds[1:-1]:
+        allowed = starts[(starts >= moved[-1] + smallest) & (starts <= size - smallest)]
+        if len(allowed):
+            moved.append(int(allowed[np.abs(allowed - bound).argmin()]))
+    return [*moved, size]
 
 
 def _samples(
@@ -236,4 +255,5 @@ def _samples(
         labels=columns.labels[rows(columns.labels)],
         weights=columns.weights[rows(columns.weights)],
         users=columns.users[rows(columns.users)],
+        groups=columns.groups[rows(columns.groups)],
     )

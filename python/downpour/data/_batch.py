@@ -77,6 +77,8 @@ class Batch:
             NaN.
         weights: The sample weights with shape `[batch]`, if the schema has a `weight` column.
         users: The hashed user IDs with shape `[batch]`, if the schema has a `user` column.
+        groups: The hashed ID of each sample's list with shape `[batch]`, if the schema has a
+            `group` column. The samples of a list are adjacent, and all are in this batch.
         epoch: The epoch that the samples belong to, counted from 0.
 
     Examples:
@@ -116,6 +118,7 @@ class Batch:
         self.weights = _optional(columns.weights)
         self._loss_weights: Tensor | None = None
         self.users = _optional(columns.users)
+        self.groups = _optional(columns.groups)
         self.epoch = columns.epoch
         #: The floats that the loader has moved to a device.
         self.moved: list[Moved] = []
@@ -360,5 +363,6 @@ def example_batch(schema: Schema, columns: _native.Columns) -> Batch:
         labels=np.tile(columns.labels, 2),
         weights=np.tile(columns.weights, 2),
         users=np.tile(columns.users, 2),
+        groups=np.tile(columns.groups, 2),
     )
     return Batch(schema, doubled)

@@ -202,6 +202,7 @@ class Inputs:
             labels=np.zeros(size * len(schema.labels), np.float32),
             weights=absent,
             users=np.zeros(size if "user" in schema.spec else 0, np.int64),
+            groups=np.zeros(size if "group" in schema.spec else 0, np.int64),
         )
         return Batch(schema, columns)
 

@@ -66,6 +66,7 @@ class Spec(TypedDict, total=False):
 
     weight: str
     user: str
+    group: str
     column: list[ColumnSpec]
     key: list[dict[str, object]]
     bucket: list[dict[str, object]]
@@ -179,7 +180,7 @@ class Schema:
             optional += [label["column"] for label in self.spec.get("label", ())]
             sections = self.spec.get("parallel", ())
             optional += [own["column"] for own in sections if own["kind"] == "label"]
-            optional.append(self.spec.get("user"))
+            optional += [self.spec.get("user"), self.spec.get("group")]
         columns = self.native.columns()
         unread = [] if trains else sorted({*self.native.all_columns()} - {*columns})
         return self.open_columns("data", data, columns + unread, optional + unread)

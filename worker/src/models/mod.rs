@@ -122,6 +122,7 @@ impl Inputs {
             )));
         }
         refuse_classes(schema)?;
+        refuse_ranking(schema)?;
         let dims = schema.features().iter().map(|feature| kind.table_dim(feature.dim).into());
         Ok(Self {
             dims: dims.collect(),
@@ -143,6 +144,18 @@ fn refuse_classes(schema: &Schema) -> Result<()> {
         Some(label) => Err(Error::usage(format!(
             "label {:?} has `classes`, which the Rust worker's models and loss do not support; \
              train a model of the Python package, or make the label binary with `positive`",
+            label.name
+        ))),
+    }
+}
+
+/// The built-in loss is a sum over single rows.
+fn refuse_ranking(schema: &Schema) -> Result<()> {
+    match schema.labels().iter().find(|label| label.ranks()) {
+        None => Ok(()),
+        Some(label) => Err(Error::usage(format!(
+            "label {:?} has a pairwise or listwise objective, which the Rust worker's models do \
+             not support; train with `job.fit` in Python, or set another `objective`",
             label.name
         ))),
     }

@@ -7,7 +7,7 @@ use arrow_array::{ArrayRef, Float32Array, RecordBatch};
 use arrow_schema::{DataType, Field};
 use downpour_features::{Chunk, Error, Result, Schema, Split};
 
-use crate::{BatchReader, Dataset};
+use crate::{BatchReader, Dataset, Neighbors};
 
 /// Names a set of files in a message. `files` has one split of each.
 pub(super) fn name(files: &[Split]) -> String {
@@ -92,6 +92,10 @@ impl Dataset for UnitWeights {
 
     fn divide(&self, split: &Split, rows_max: u64) -> Vec<Split> {
         self.weighted.divide(split, rows_max)
+    }
+
+    fn neighbors(&self, split: &Split) -> Result<Neighbors> {
+        self.weighted.neighbors(split)
     }
 
     fn present(&self, file: &str) -> Result<Vec<String>> {

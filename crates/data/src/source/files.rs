@@ -25,7 +25,7 @@ use crate::source::record::Projection;
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Survey};
 use crate::source::{aliases, csv, iceberg, libfm, split};
-use crate::{BatchReader, CHUNK_ROWS_MAX, Dataset, Inventory, Listed};
+use crate::{BatchReader, CHUNK_ROWS_MAX, Dataset, Inventory, Listed, Neighbors};
 
 /// Minimum number of splits, unless they would become too small. A shuffle mixes sorted data by
 /// combining distant splits.
@@ -47,8 +47,8 @@ pub struct Files {
     listing: Arc<Listing>,
     /// The columns to read. `None` stands for all columns of each file.
     wanted: Option<Arc<[String]>>,
-    /// A hash of the schema's condition, or 0. With another one, each task has other rows.
-    condition: u64,
+    /// The [`Schema::selection_id`]. With another one, each task has other rows.
+    selection: u64,
     /// The wanted columns that may be whole structs.
     structs: Arc<[String]>,
     /// Maximum split size as (Parquet rows, text bytes).
@@ -218,7 +218,7 @@ impl Files {
         Self {
             listing: Arc::new(listing),
             wanted,
-            condition: 0,
+            selection: 0,
             structs,
             split_max,
             splits,
@@ -229,8 +229,8 @@ impl Files {
 
     /// Selects the columns and the rows of `schema`.
     pub(crate) fn read_for(self, schema: &Schema) -> Self {
-        let condition = schema.condition_id();
-        Self { wanted: Some(columns_of(schema)), condition, ..self }
+        let selection = schema.selection_id();
+        Self { wanted: Some(columns_of(schema)), selection, ..self }
     }
 
     /// Opens files without a listing or a log message. Returns `None` if none has a known format.
@@ -296,7 +296,7 @@ impl Files {
             let reason = "none of the earlier files is left".into();
             return Err(Error::NoData { path: describe(paths), reason });
         }
-        Ok(Self { condition: self.condition, ..Self::new(listing, self.wanted.clone()) })
+        Ok(Self { selection: self.selection, ..Self::new(listing, self.wanted.clone()) })
     }
 
     /// Returns a short ID of each file, which does not depend on where the dataset is stored.
@@ -518,6 +518,15 @@ impl Files {
     }
 }
 
+/// Returns a key by which the splits of a dataset are sorted.
+fn start_of(split: &Split) -> (&str, u32, u64) {
+    match split.part {
+        Part::Whole => (&split.file, 0, 0),
+        Part::Rows { group, start, .. } => (&split.file, group, start),
+        Part::Bytes { start, .. } => (&split.file, 0, start),
+    }
+}
+
 fn has_fields_of(file: &DataFile, column: &str) -> bool {
     file.columns
         .iter()
@@ -557,7 +566,7 @@ impl Dataset for Files {
     }
 
     fn fingerprint(&self) -> Result<u64> {
-        Ok(self.listing.files.iter().fold(self.condition, |sum, file| mix64(sum ^ file.hash)))
+        Ok(self.listing.files.iter().fold(self.selection, |sum, file| mix64(sum ^ file.hash)))
     }
 
     fn prefetch(&self, split: &Split) {
@@ -587,6 +596,28 @@ impl Dataset for Files {
             return parquet::divide(&file.found, (group, first), start..end, rows_max).collect();
         }
         vec![split.clone()]
+    }
+
+    fn neighbors(&self, split: &Split) -> Result<Neighbors> {
+        if self.splits.get().is_none() {
+            self.splits()?;
+        }
+        let splits = self.splits.get().map_or(&[][..], Vec::as_slice);
+        let after = splits.partition_point(|known| start_of(known) <= start_of(split));
+        let index = after.checked_sub(1).ok_or_else(|| split::nonexistent(split))?;
+        let mut neighbors = Neighbors { is_first: index == 0, next: splits.get(after).cloned() };
+        // A divided split has neighbors within the one that it was made from.
+        let file = &self.listing.files[self.listing.index(&split.file)?];
+        if let Part::Rows { group, start, end } = split.part
+            && let Part::Rows { start: outer_start, end: outer_end, .. } = splits[index].part
+            && let Content::Parquet { groups } = &file.content
+        {
+            let first: u64 = groups.iter().take(group as usize).sum();
+            let live = |rows| parquet::divide(&file.found, (group, first), rows, u64::MAX).next();
+            neighbors.is_first &= live(outer_start.min(start)..start).is_none();
+            neighbors.next = live(end..outer_end.max(end)).or(neighbors.next);
+        }
+        Ok(neighbors)
     }
 
     fn present(&self, file: &str) -> Result<Vec<String>> {

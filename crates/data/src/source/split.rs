@@ -55,6 +55,15 @@ pub trait Dataset: Send + Sync {
         vec![split.clone()]
     }
 
+    /// Returns the place of a split in the data, for a schema with a `group`. A dataset that
+    /// [divides](Dataset::divide) its splits must implement this for the results too.
+    fn neighbors(&self, split: &Split) -> Result<Neighbors> {
+        let splits = self.splits()?;
+        let index = splits.iter().position(|known| known == split);
+        let index = index.ok_or_else(|| nonexistent(split))?;
+        Ok(Neighbors { is_first: index == 0, next: splits.get(index + 1).cloned() })
+    }
+
     /// Returns the names of all columns of one file, without reading its rows. The default
     /// implementation returns none, which means that they are unknown.
     fn present(&self, _file: &str) -> Result<Vec<String>> {
@@ -72,6 +81,15 @@ pub trait Dataset: Send + Sync {
     fn versions(&self) -> &[u64] {
         &[]
     }
+}
+
+/// The place of a split in its dataset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Neighbors {
+    /// Whether no split comes before it.
+    pub is_first: bool,
+    /// A split that begins where it ends, unless the data ends there.
+    pub next: Option<Split>,
 }
 
 /// Yields `splits` in order, and [prefetches](Dataset::prefetch) each one while the previous one is

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use arrow_array::RecordBatch;
 use arrow_schema::DataType;
+use downpour_features::encode::lists::ListId;
 use downpour_features::encode::malformed::reason_to_skip;
 use downpour_features::{Chunk, Encoded, Encoder, Error, Result, Schema, Split, did_you_mean};
+use foldhash::HashMap;
 use parquet::arrow::ArrowWriter;
 
 use super::{Block, Blocks, Content, Record};
@@ -75,6 +77,9 @@ impl Records {
 impl Block {
     /// Encodes and appends records of the task's `source`.
     fn append(&mut self, encoder: &Encoder, source: u32, mut records: Records) -> Result<()> {
+        let split = Split::whole(&records.source);
+        let lists = records.chunks.iter().flat_map(|chunk| encoder.list_ids(&split, chunk));
+        let lists: HashMap<u64, ListId> = lists.collect();
         let mut contents = Vec::new();
         records.encode(encoder, &mut |chunk, rows| {
             let mut index = self.rows.rows();
@@ -88,15 +93,20 @@ impl Block {
         contents.extend(malformed.map(|(row, problem)| (row, Content::Malformed(problem))));
         self.records.extend(contents.into_iter().map(|(row, content)| Record {
             place: (source, row),
+            list: lists.get(&row).copied().flatten(),
             written_ms: records.time_of(row),
             content,
         }));
         Ok(())
     }
 
-    /// Removes the first `count` records, and returns them.
-    fn take_first(&mut self, schema: &Schema, count: usize) -> Self {
+    /// Removes the first `count` records, or the whole lists among them, and returns them.
+    fn take_first(&mut self, schema: &Schema, mut count: usize) -> Self {
         self.records.sort_by_key(|record| record.place);
+        if schema.spec().group.is_some() {
+            let ends = self.lists().into_iter().map(|list| list.end);
+            count = ends.take_while(|&end| end <= count).last().unwrap_or(count);
+        }
         let rest = self.records.split_off(count.min(self.records.len()));
         let rest = Self::gather(schema, &self.rows, rest);
         let all = std::mem::replace(self, rest);

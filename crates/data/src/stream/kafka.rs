@@ -1,14 +1,17 @@
 //! A Kafka topic as a stream. A task is a few ranges of offsets, which are read one after another.
 
+mod list_ends;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use downpour_core::setting::Setting;
-use downpour_features::{Chunk, Error, FileSpec, Result, Schema};
+use downpour_features::{Chunk, Encoder, Error, FileSpec, Result, Schema};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use self::list_ends::ListEnds;
 use super::blocks::{self, Records, SAMPLE_RECORDS};
 use super::librdkafka::{Client, EARLIEST, Fetched, Fetcher, LATEST};
 use super::{Blocks, Cut, CutLimits, Start, Stream, StreamOptions};
@@ -68,6 +71,8 @@ struct Topic {
     /// When the cleanup policy was last accepted.
     policy_checked: Mutex<Option<Instant>>,
     policy_warning: Once,
+    /// Finds the ends of lists, if the schema has a `group`.
+    list_encoder: Option<Encoder>,
 }
 
 /// What one task passes on to the next.
@@ -123,6 +128,7 @@ impl KafkaStream {
             idle: Mutex::default(),
             policy_checked: Mutex::default(),
             policy_warning: Once::new(),
+            list_encoder: Some(Encoder::for_stream(schema)).filter(Encoder::has_lists),
         };
         *topic.idle.lock() = Some(topic.consumer(&schema.spec().file)?);
         Ok(Self(Arc::new(topic)))
@@ -255,8 +261,14 @@ impl Topic {
 /// Cuts the offsets before `ends` into tasks, and advances the cursor.
 ///
 /// The partitions take turns, each with a range in proportion to its backlog, so that they reach
-/// their ends together. The ranges are long, because each may waste a fetch.
-fn plan(cursor: &mut Cursor, ends: &[i64], limits: CutLimits) -> Cut {
+/// their ends together. The ranges are long, because each may waste a fetch. `extend` takes a
+/// partition and the end of a range, and may return a later end.
+fn plan(
+    cursor: &mut Cursor,
+    ends: &[i64],
+    limits: CutLimits,
+    mut extend: impl FnMut(usize, i64) -> Result<i64>,
+) -> Result<Cut> {
     let target = limits.task_records.max(1);
     let backlogs = ends.iter().zip(&cursor.offsets).map(|(end, next)| (end - next).max(0) as u64);
     let backlogs = Vec::from_iter(backlogs);
@@ -273,16 +285,19 @@ fn plan(cursor: &mut Cursor, ends: &[i64], limits: CutLimits) -> Cut {
             if records + count > target || ranges.len() == RANGES_MAX {
                 break;
             }
-            records += count;
-            cursor.offsets[partition] += count as i64;
             cursor.turn = partition + 1;
-            ranges.extend((count > 0).then_some((partition, start, cursor.offsets[partition])));
+            if count > 0 {
+                let end = extend(partition, start + count as i64)?;
+                records += (end.min(ends[partition]) - start) as u64;
+                cursor.offsets[partition] = end;
+                ranges.push((partition, start, end));
+            }
         }
         cut.records += records;
         cut.backlog -= records;
         cut.tasks.push(to_text(&(&cursor.topic_id, ranges)));
     }
-    Cut { cursor: to_text(cursor), ..cut }
+    Ok(Cut { cursor: to_text(cursor), ..cut })
 }
 
 impl Stream for KafkaStream {
@@ -306,11 +321,19 @@ impl Stream for KafkaStream {
         let positions = Vec::from_iter(positions.map(|(partition, &next)| (partition, next, next)));
         let mut ends = topic.check_ranges(&cursor.topic_id, &positions)?;
         cursor.offsets.resize(ends.len(), 0);
+        let mut lists = topic
+            .list_encoder
+            .as_ref()
+            .map(|encoder| ListEnds::new(topic, cursor.topic_id.clone(), encoder, ends.clone()));
         if let Some(end) = end {
             ends = from_text::<Cursor>(&topic.path, end)?.offsets;
             cursor.offsets.resize(ends.len().max(cursor.offsets.len()), 0);
         }
-        let cut = plan(&mut cursor, &ends, limits);
+        let extend = |partition, end| match &mut lists {
+            Some(lists) => lists.find(partition, end),
+            None => Ok(end),
+        };
+        let cut = plan(&mut cursor, &ends, limits, extend)?;
         if cut.tasks.is_empty()
             && let Some(consumer) = &mut *topic.idle.lock()
         {

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use downpour_features::{Error, Result, Schema, Split};
+use downpour_features::{Encoder, Error, Result, Schema, Split};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::blocks::{self, RecordReader, Records, SAMPLE_RECORDS};
 use super::{Blocks, Cut, CutLimits, lost, to_text};
 use crate::Files;
+use crate::lists::ListReader;
 use crate::source::discover::Found;
 use crate::source::lines::Rejects;
 use crate::source::storage::Storage;
@@ -66,10 +67,11 @@ impl FileReader {
         }
         let files = Files::of_found(&self.storage, std::slice::from_ref(found), schema, None)?;
         let mut divided = Divided { files, splits: Vec::new(), rows: 0, hash: 0 };
-        if let Some(files) = &divided.files {
+        if let Some(files) = &mut divided.files {
             divided.rows = files.summary().rows;
             let split_bytes = found.object.size.div_ceil(divided.rows.div_ceil(split_rows).max(1));
-            divided.splits = match files.clone().split_size(split_rows, split_bytes).splits() {
+            *files = files.clone().split_size(split_rows, split_bytes);
+            divided.splits = match files.splits() {
                 Err(Error::NoData { .. }) => Vec::new(),
                 splits => splits?,
             };
@@ -104,7 +106,7 @@ impl FileReader {
             let divided = self.divide_again(&found, schema, &piece)?;
             splits.extend((piece.start..piece.end).map(|at| (divided.clone(), at, written_ms)));
         }
-        Ok(blocks::blocks(read_splits(splits), schema, block_rows))
+        Ok(blocks::blocks(read_splits(splits, schema), schema, block_rows))
     }
 
     /// Returns the estimated number of rows of a file, and a reader of all of them.
@@ -116,7 +118,8 @@ impl FileReader {
     ) -> Result<(u64, Blocks)> {
         let divided = self.divide(found, &self.schema, limits.task_records.max(1))?;
         let splits = (0..divided.splits.len()).map(|at| (divided.clone(), at, 0));
-        Ok((divided.rows, blocks::blocks(read_splits(splits.collect()), &self.schema, block_rows)))
+        let records = read_splits(splits.collect(), &self.schema);
+        Ok((divided.rows, blocks::blocks(records, &self.schema, block_rows)))
     }
 
     /// Returns valid rows from all over `files`.
@@ -148,12 +151,17 @@ impl FileReader {
 }
 
 /// Reads splits, each of which is given by its file, its index and the time of its writing.
-fn read_splits(mut splits: Vec<(Arc<Divided>, usize, u64)>) -> RecordReader {
+fn read_splits(mut splits: Vec<(Arc<Divided>, usize, u64)>, schema: &Schema) -> RecordReader {
+    let encoder = Arc::new(Encoder::for_stream(schema));
     splits.reverse();
     let mut open = None;
     Box::new(move || {
         while let Some((divided, at, written_ms)) = splits.last() {
-            let mut read = open.take().map_or_else(|| divided.open(*at, *written_ms), Ok)?;
+            let mut read = match open.take() {
+                Some(read) => read,
+                None if encoder.has_lists() => divided.open_lists(*at, *written_ms, &encoder)?,
+                None => divided.open(*at, *written_ms)?,
+            };
             if let Some(records) = read()? {
                 open = Some(read);
                 return Ok(Some(records));
@@ -165,6 +173,26 @@ fn read_splits(mut splits: Vec<(Arc<Divided>, usize, u64)>) -> RecordReader {
 }
 
 impl Divided {
+    /// Like [`Divided::open`], for whole lists. A list ends with its file at the latest.
+    fn open_lists(
+        &self,
+        at: usize,
+        written_ms: u64,
+        encoder: &Arc<Encoder>,
+    ) -> Result<RecordReader> {
+        let Some(files) = &self.files else { return Ok(Box::new(|| Ok(None))) };
+        let split = Arc::new(self.splits[at].clone());
+        let mut reader = ListReader::open(Arc::new(files.clone()), encoder.clone(), split, true)?;
+        Ok(Box::new(move || {
+            let Some(run) = reader.read()? else { return Ok(None) };
+            let source = run.split.scope_of_rows();
+            let mut records = Records { source, written_ms, ..Records::default() };
+            records.chunks.extend(run.chunk);
+            run.unparsed.iter().for_each(|(row, reason)| records.reject(*row, reason));
+            Ok(Some(records))
+        }))
+    }
+
     fn open(&self, at: usize, written_ms: u64) -> Result<RecordReader> {
         let Some(files) = &self.files else { return Ok(Box::new(|| Ok(None))) };
         let split = &self.splits[at];

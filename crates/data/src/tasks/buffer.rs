@@ -1,6 +1,7 @@
 //! Decodes and shuffles a buffer on a thread of its own, while the previous one is trained.
 //! With enough cores, a pool helps it to decode.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
@@ -15,6 +16,9 @@ pub(super) struct ShuffleBuffer {
     pub(super) number: u32,
     /// The latest block. It is empty before the first [`ShuffleBuffer::advance`].
     pub(super) block: Encoded,
+    /// With a `group`, the slots of each list of the block.
+    pub(super) lists: Vec<Range<usize>>,
+    has_lists: bool,
     blocks_read: u64,
     /// Delivers the blocks and then `None`. It is unset after the last block.
     blocks: Option<Receiver<Option<Result<Encoded>>>>,
@@ -36,17 +40,26 @@ impl ShuffleBuffer {
         let splits = prefetching(reader.dataset.clone(), splits.clone())
             .take_while(move |_| interest.strong_count() > 0);
         let encoder = Encoder::new(reader.schema.clone());
+        let has_lists = encoder.has_lists();
         let block_rows = reader.layout.block_rows();
         let blocks = Batches::new(dataset, encoder, splits, block_rows)
             .in_pool(&DECODING)
-            .watched_by(reader.watcher.clone());
+            .watched_by(reader.watcher.clone())
+            .with_whole_lists();
         // The epoch's own seed deals the splits.
         let seed = reader.layout.seed_of(reader.epoch).map(|seed| seed ^ (u64::from(number) + 1));
         let (sender, receiver) = sync_channel(0);
         let decode = move || {
             for (round, mut block) in (0..).zip(blocks) {
                 if let (Ok(block), Some(seed)) = (&mut block, seed) {
-                    block.reorder_slots(&permutation(block.slots(), seed, round));
+                    let order = if has_lists {
+                        let lists = block.lists();
+                        let order = permutation(lists.len(), seed, round);
+                        order.into_iter().flat_map(|list| lists[list].clone()).collect()
+                    } else {
+                        permutation(block.slots(), seed, round)
+                    };
+                    block.reorder_slots(&order);
                 }
                 if sender.send(Some(block)).is_err() {
                     return;
@@ -57,7 +70,16 @@ impl ShuffleBuffer {
         let thread = std::thread::Builder::new().name("downpour-reader".into()).spawn(decode);
         thread.map_err(|error| Error::file(&file, format!("cannot start a thread: {error}")))?;
         let block = Encoded::default();
-        Ok(Self { number, block, blocks_read: 0, blocks: Some(receiver), file, _wanted: wanted })
+        Ok(Self {
+            number,
+            block,
+            lists: Vec::new(),
+            has_lists,
+            blocks_read: 0,
+            blocks: Some(receiver),
+            file,
+            _wanted: wanted,
+        })
     }
 
     /// Returns true if no block has been discarded, so that any task can be read from its start.
@@ -77,6 +99,9 @@ impl ShuffleBuffer {
             return Ok(false);
         };
         self.block = block?;
+        if self.has_lists {
+            self.lists = self.block.lists();
+        }
         self.blocks_read += 1;
         Ok(true)
     }

@@ -172,6 +172,25 @@ impl TaskLayout {
         start(task)..start(task + 1)
     }
 
+    /// Like [`TaskLayout::rows_of`], for a block of `lists`. Each batch takes as many whole lists
+    /// as fit, so that no task ends with a remainder.
+    pub(super) fn rows_of_lists(self, position: u32, lists: &[Range<usize>]) -> Range<usize> {
+        let mut starts = vec![0];
+        let mut batch_start = 0;
+        for list in lists {
+            if list.start > batch_start && list.end - batch_start > self.batch_size as usize {
+                batch_start = list.start;
+                starts.push(batch_start);
+            }
+        }
+        let batches = starts.len();
+        starts.push(lists.last().map_or(0, |list| list.end));
+        let tasks = self.buffer_tasks as usize;
+        let start = |task: usize| starts[(task * batches).div_ceil(tasks)];
+        let task = position as usize % tasks;
+        start(task)..start(task + 1)
+    }
+
     /// Returns the seed of an epoch, if the rows are shuffled.
     pub(super) fn seed_of(self, epoch: u64) -> Option<u64> {
         self.seed.map(|seed| mix64(mix64(seed).wrapping_add(epoch)))

@@ -34,6 +34,8 @@ pub(crate) struct Trial {
     /// Identifies the task's records, even in a job that was restored.
     pub(crate) key: u64,
     pub(crate) ends_task: bool,
+    /// The most records that can only be skipped together, because they are a list.
+    pub(crate) list_rows: u64,
 }
 
 /// A batch whose keys are deduplicated but whose embeddings have not been pulled yet.

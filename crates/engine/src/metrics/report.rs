@@ -128,6 +128,7 @@ impl Scorer {
         for ((_, metrics), &kind) in self.labels.iter_mut().zip(kinds) {
             metrics.is_probability = kind == OutputKind::Probabilities;
             metrics.objective = match kind {
+                _ if metrics.objective.is_some_and(Objective::ranks) => metrics.objective,
                 OutputKind::Values | OutputKind::Vectors => Some(Objective::Regression),
                 // Before any training, the values of the label still decide.
                 OutputKind::Logits | OutputKind::Probabilities => {
@@ -409,8 +410,10 @@ impl Accumulator {
             None => self.has_out_of_range_labels || self.has_soft_labels,
         };
         // The reasons for which there are no valid labels, no probabilities and no classes.
+        let ranks = self.objective.is_some_and(Objective::ranks);
         let invalid = match self.covered_rows {
             0 => Some(NO_ROWS),
+            _ if ranks => Some("the scores only order the rows of a list"),
             _ => (!is_regression && self.has_out_of_range_labels)
                 .then_some("the objective is binary, but some labels are outside [0, 1]"),
         };
@@ -433,7 +436,10 @@ impl Accumulator {
         let entropy = self.normalized_entropy.value();
         let calibration = self.calibration.value();
         let one_class = |value: Option<f64>| value.is_none().then_some(ONE_CLASS);
-        let no_auc = no_classes.or_else(|| one_class(auc));
+        // An AUC needs only an order, and labels that are 0 or 1.
+        let is_graded = self.has_soft_labels || self.has_out_of_range_labels;
+        let no_order = no_classes.filter(|_| !ranks || is_graded || self.covered_rows == 0);
+        let no_auc = no_order.or_else(|| one_class(auc));
         let no_entropy = no_probabilities.or_else(|| one_class(entropy));
         let no_calibration = no_probabilities.or_else(|| one_class(calibration));
         let (user_auc, users) =
@@ -458,7 +464,7 @@ impl Accumulator {
             calibration: metric("calibration", calibration, rows, no_calibration),
             logloss: metric("logloss", self.log_loss.value(), rows, no_probabilities),
             accuracy: metric("accuracy", self.accuracy.value(), rows, no_classes),
-            user_auc: metric("user_auc", user_auc, &users, no_classes.or(no_users)),
+            user_auc: metric("user_auc", user_auc, &users, no_order.or(no_users)),
             rmse: metric("rmse", rmse.value(), &all_rows, invalid),
             coverage,
         }

@@ -141,6 +141,13 @@ impl Features {
         self
     }
 
+    /// Sets the column of list IDs. The rows of a list then stay together in one batch.
+    #[must_use]
+    pub fn group(mut self, column: &str) -> Self {
+        self.spec.group = Some(column.into());
+        self
+    }
+
     /// Sets the file format options. By default they are inferred from the file names.
     #[must_use]
     pub fn file(mut self, file: FileSpec) -> Self {

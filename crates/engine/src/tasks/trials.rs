@@ -26,7 +26,7 @@ use crate::{Error, Result};
 const HELD_MAX: usize = 1024;
 /// Training goes on after this time if the coordinators do not confirm an announcement.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The share of failed records counts at least this many rows.
+/// The share of failed records counts at least this many rows, or lists.
 const RECENT_ROWS_MIN: u64 = 1000;
 
 /// What a failure of the program has counted for. See
@@ -51,7 +51,8 @@ pub(crate) struct TaskSuspects {
 
 impl TaskSuspects {
     /// Divides a batch of `records` records that has these `rows` of the task. `row_of_each` is
-    /// called only if the task has failed. Returns the indices of each part's records.
+    /// called only if the task has failed. Returns the indices of each part's records. The records
+    /// of a list have the same row, and stay in one part.
     pub(crate) fn divide(
         &self,
         rows: &Range<u64>,
@@ -59,23 +60,33 @@ impl TaskSuspects {
         row_of_each: impl FnOnce() -> Vec<u64>,
         smallest: usize,
     ) -> Vec<(Range<usize>, Trial)> {
-        let part = |indices: Range<usize>, rows, failures| {
+        let part = |indices: Range<usize>, rows, failures, list_rows| {
             let records = indices.len() as u64;
             let suspect = Suspect { task: self.task, rows, failures, records };
-            (indices, Trial { suspect, key: self.key, ends_task: false })
+            (indices, Trial { suspect, key: self.key, ends_task: false, list_rows })
         };
         if self.suspects.is_empty() {
-            return vec![part(0..records, rows.clone(), 0)];
+            return vec![part(0..records, rows.clone(), 0, 1)];
         }
         let row_of_each = row_of_each();
         let bound = |index: usize| match index {
             0 => rows.start,
             _ => row_of_each.get(index).copied().unwrap_or(rows.end),
         };
-        let parts = divide_batch(&self.suspects, &row_of_each, smallest).into_iter();
-        let with_rows = |(indices, failures): (Range<usize>, u32)| {
+        let mut row_of_lists = row_of_each.clone();
+        row_of_lists.dedup();
+        let lengths = row_of_each.chunk_by(|row, next| row == next).map(<[u64]>::len);
+        let longest = lengths.clone().max().unwrap_or(1) as u64;
+        let smallest_lists = smallest.div_ceil(lengths.min().unwrap_or(1));
+        let first_record = |list: usize| match row_of_lists.get(list) {
+            Some(first) => row_of_each.partition_point(|row| row < first),
+            None => records,
+        };
+        let parts = divide_batch(&self.suspects, &row_of_lists, smallest_lists).into_iter();
+        let with_rows = |(lists, failures): (Range<usize>, u32)| {
+            let indices = first_record(lists.start)..first_record(lists.end);
             let rows = bound(indices.start)..bound(indices.end);
-            part(indices, rows, failures)
+            part(indices, rows, failures, longest)
         };
         parts.map(with_rows).collect()
     }
@@ -264,7 +275,7 @@ impl Trials {
             || earlier().any(|known| known.rows.start == 0 && known.rows.end >= rows.end);
         let ends_data = trial.ends_task && task + 1 >= self.tasks && !self.follows;
         let is_all = is_from_start && ends_data && !has_trained;
-        let total = if is_all { failed } else { seen.max(RECENT_ROWS_MIN) };
+        let total = if is_all { failed } else { seen.max(RECENT_ROWS_MIN * trial.list_rows) };
         (failed as f64 > self.share_max * total as f64).then_some((failed, seen))
     }
 }
@@ -372,7 +383,9 @@ mod tests {
         for number in 0..3 {
             let rows = 8 * number..8 * number + 8;
             let suspect = Suspect { task: 0, rows, failures: 0, records: 8 };
-            trials.held.push_back((number, Trial { suspect, key: 0, ends_task: false }));
+            trials
+                .held
+                .push_back((number, Trial { suspect, key: 0, ends_task: false, list_rows: 1 }));
         }
         trials
     }
@@ -384,7 +397,7 @@ mod tests {
     #[test]
     fn a_task_that_fails_entirely_stops_only_at_the_end_of_data() {
         let suspect = Suspect { task: 0, rows: 0..1, failures: 4, records: 1 };
-        let trial = Trial { suspect, key: 0, ends_task: true };
+        let trial = Trial { suspect, key: 0, ends_task: true, list_rows: 1 };
         for (tasks, follows, stops) in [(1, false, true), (2, false, false), (1, true, false)] {
             let trials = Trials { tasks, ..Trials::new(0.01, follows, Journal::default()) };
             assert_eq!(trials.excess(&trial, false).is_some(), stops);

@@ -148,6 +148,8 @@ pub(crate) struct LossCheck {
 
 impl LossCheck {
     pub(crate) fn new(labels: &[Label], label_use: LabelUse) -> Self {
+        // The baselines are those of single rows, which say nothing about a loss of lists.
+        let label_use = if labels.iter().any(Label::ranks) { LabelUse::Ignored } else { label_use };
         let labels = labels.iter().filter(|_| label_use != LabelUse::Ignored);
         Self {
             labels: labels.map(|label| (label.clone(), Moments::of(label))).collect(),
@@ -158,7 +160,7 @@ impl LossCheck {
 
     /// Declares that the steps report the loss that the schema defines.
     pub(crate) fn expect_schema_loss(&mut self) {
-        self.is_custom = false;
+        self.is_custom = self.labels.is_empty();
     }
 
     /// Adds the labels of a batch.

@@ -250,7 +250,13 @@ impl Reader {
         let first = rows.end - batch.slots() as u64;
         let row_of_each = || {
             let filled = (0..batch.slots()).filter(|slot| batch.gaps.binary_search(slot).is_err());
-            filled.map(|slot| first + slot as u64).collect()
+            let mut slots = Vec::from_iter(filled.map(|slot| first + slot as u64));
+            for row in 1..batch.groups.len() {
+                if batch.groups[row] == batch.groups[row - 1] {
+                    slots[row] = slots[row - 1];
+                }
+            }
+            slots
         };
         let smallest = self.read_options.smallest_batch;
         let parts = suspects.divide(rows, batch.rows(), row_of_each, smallest);
@@ -279,11 +285,12 @@ impl Reader {
         let is_regular = is_aligned(task.layout.batch_size().into())
             && is_aligned(offset)
             && marks.ends.iter().copied().all(is_aligned);
+        let has_lists = self.layout.schema.spec().group.is_some();
         loop {
             let mut encoded = Encoded::empty(&self.layout.schema);
             let mut has_news = false;
             let mut observe = |block: &Encoded| has_news |= self.check.observe(block);
-            let size = if is_regular {
+            let size = if is_regular || has_lists {
                 batch_size
             } else {
                 let mark = marks.ends.range(offset + 1..).next().copied().unwrap_or(u64::MAX);
@@ -291,7 +298,7 @@ impl Reader {
                 batch_rows(available, batch_size)
             };
             let has_more = reader.fill(&mut encoded, size, observe)?;
-            encoded.is_leftover = is_regular && encoded.slots() < batch_size;
+            encoded.is_leftover = is_regular && !has_lists && encoded.slots() < batch_size;
             if has_news {
                 self.warnings.report(&self.check)?;
             }
@@ -304,6 +311,7 @@ impl Reader {
                 reader.prefetch(upcoming)?;
             }
             // A batch grows beyond its size, and perhaps beyond a mark, to take skipped records.
+            // One of lists is only cut at the marks, which are between two lists.
             let start = offset;
             let end = start + encoded.slots() as u64;
             let cuts = marks.ends.range(start + 1..end).map(|mark| (mark - start) as usize);

@@ -1,6 +1,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::lists::ListId;
 use crate::{ParallelKind, Schema, Split};
 
 /// A batch of model inputs. Features, numbers and labels follow the order of the [`Schema`].
@@ -26,6 +27,8 @@ pub struct Encoded {
     pub weights: Vec<f32>,
     /// Hashed user IDs, one per row. Empty if the schema has no user column.
     pub users: Vec<u64>,
+    /// The hashed ID of each row's list. Empty if the schema has no group column.
+    pub groups: Vec<u64>,
     /// The source location of each row.
     pub origins: Vec<Origin>,
     /// Splits whose rows are all in this or earlier batches. A reader reports each split once.
@@ -34,6 +37,8 @@ pub struct Encoded {
     pub is_leftover: bool,
     /// The ascending [slots](Encoded::slots) that have no row.
     pub gaps: Vec<usize>,
+    /// The list of each gap. Empty if the schema has no group column.
+    pub gap_groups: Vec<ListId>,
 }
 
 /// A split whose rows have all been yielded.
@@ -175,8 +180,9 @@ impl Encoded {
     pub fn extend_slots(&mut self, source: &Encoded, slots: Range<usize>) {
         let first = self.slots();
         let rows = source.rows_of(slots.clone());
-        let gaps = &source.gaps[slots.start - rows.start..slots.end - rows.end];
-        self.gaps.extend(gaps.iter().map(|gap| gap - slots.start + first));
+        let gaps = slots.start - rows.start..slots.end - rows.end;
+        self.gaps.extend(source.gaps[gaps.clone()].iter().map(|gap| gap - slots.start + first));
+        self.gap_groups.extend_from_slice(source.gap_groups.get(gaps).unwrap_or_default());
         self.extend(source, rows);
     }
 
@@ -200,10 +206,14 @@ impl Encoded {
     /// Like [`Encoded::reorder`], for slots.
     pub fn reorder_slots(&mut self, order: &[usize]) {
         let gaps = std::mem::take(&mut self.gaps);
+        let gap_groups = std::mem::take(&mut self.gap_groups);
         let mut rows = Vec::with_capacity(self.rows);
         for (new, old) in order.iter().enumerate() {
             match gaps.binary_search(old) {
-                Ok(_) => self.gaps.push(new),
+                Ok(gap) => {
+                    self.gaps.push(new);
+                    self.gap_groups.extend(gap_groups.get(gap).copied());
+                }
                 Err(gaps_before) => rows.push(old - gaps_before),
             }
         }
@@ -255,6 +265,7 @@ impl Encoded {
         self.labels.truncate(self.rows * schema.labels().len());
         self.weights.truncate(self.rows);
         self.users.truncate(self.rows);
+        self.groups.truncate(self.rows);
     }
 
     /// Returns the memory that the rows take, in bytes.
@@ -267,6 +278,7 @@ impl Encoded {
             + size_of_val(&self.times[..])
             + size_of_val(&self.parallel_floats[..])
             + size_of_val(&self.users[..])
+            + size_of_val(&self.groups[..])
             + size_of_val(&self.origins[..])
     }
 
@@ -300,6 +312,7 @@ impl Encoded {
         self.labels.extend_from_slice(source.rows_in(&source.labels, &rows));
         self.weights.extend_from_slice(source.rows_in(&source.weights, &rows));
         self.users.extend_from_slice(source.rows_in(&source.users, &rows));
+        self.groups.extend_from_slice(source.rows_in(&source.groups, &rows));
         self.origins.extend_from_slice(source.rows_in(&source.origins, &rows));
         self.rows += rows.len();
     }
@@ -339,6 +352,7 @@ impl Encoded {
         reorder(&mut self.labels, order);
         reorder(&mut self.weights, order);
         reorder(&mut self.users, order);
+        reorder(&mut self.groups, order);
         reorder(&mut self.origins, order);
     }
 

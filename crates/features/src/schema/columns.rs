@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use arrow_array::BooleanArray;
 use arrow_select::filter::filter_record_batch;
+use downpour_core::hash::salt;
 
 use super::{Feature, Schema, Spec, unique};
 use crate::filter::attribute::{Truth, evaluate_rows};
@@ -76,9 +77,11 @@ impl Schema {
         }
     }
 
-    /// Returns a hash of the parsed condition, or 0 if there is none.
-    pub fn condition_id(&self) -> u64 {
-        self.condition.as_ref().map_or(0, super::Filter::id)
+    /// Returns a hash of the settings that decide which rows a task has: the parsed condition and
+    /// the group column. It is 0 if there is neither.
+    pub fn selection_id(&self) -> u64 {
+        let group = self.spec.group.as_ref().map_or(0, |name| salt(&format!("group {name}")));
+        self.condition.as_ref().map_or(0, super::Filter::id) ^ group
     }
 
     /// Returns the rows of `chunk` that meet the condition, or `None` if the schema has none.

@@ -50,6 +50,10 @@ pub enum Objective {
     Regression,
     /// Cross-entropy of the softmax of one logit per class. A label with `classes` has it.
     Multiclass,
+    /// The logistic loss of each pair of a list's rows whose labels differ (RankNet).
+    Pairwise,
+    /// The cross-entropy between a list's labels and the softmax of its scores (ListNet).
+    Listwise,
 }
 
 impl Objective {
@@ -60,18 +64,33 @@ impl Objective {
             Objective::Binary => "binary",
             Objective::Regression => "regression",
             Objective::Multiclass => "multiclass",
+            Objective::Pairwise => "pairwise",
+            Objective::Listwise => "listwise",
         }
+    }
+
+    /// Returns true if the model's results only order the rows of a list.
+    #[must_use]
+    pub fn ranks(self) -> bool {
+        matches!(self, Objective::Pairwise | Objective::Listwise)
     }
 
     /// Looks up an objective by name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let all = [Objective::Binary, Objective::Regression, Objective::Multiclass];
-        all.into_iter().find(|known| known.name() == name)
+        let ranking = [Objective::Pairwise, Objective::Listwise];
+        all.into_iter().chain(ranking).find(|known| known.name() == name)
     }
 }
 
 impl Label {
+    /// Returns true if the label has a pairwise or a listwise objective.
+    #[must_use]
+    pub fn ranks(&self) -> bool {
+        self.objective.is_some_and(Objective::ranks)
+    }
+
     /// Returns the objective that the schema names, or that its other settings imply.
     #[must_use]
     pub fn implied_objective(&self) -> Option<Objective> {
@@ -110,6 +129,15 @@ impl Label {
                 ));
             }
         };
+        let has_class_weights = spec.positive_weight.or(spec.negative_weight).is_some();
+        if spec.objective.is_some_and(Objective::ranks)
+            && (has_class_weights || spec.negative_sampling_rate.is_some())
+        {
+            return Err(invalid(
+                "its objective learns an order and no probabilities; remove `positive_weight`, \
+                 `negative_weight` and `negative_sampling_rate`",
+            ));
+        }
         let loss_weight = spec.loss_weight.unwrap_or(1.0);
         if !(loss_weight.is_finite() && loss_weight >= 0.0) {
             return Err(invalid("`loss_weight` must be finite and at least 0"));

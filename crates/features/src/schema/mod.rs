@@ -239,6 +239,13 @@ impl Schema {
         if labels.iter().map(|label| label.loss_weight).reduce(f32::max) == Some(0.0) {
             return Err(Error::schema("the `loss_weight` of at least one label must be above 0"));
         }
+        if let Some(label) = labels.iter().find(|label| label.ranks() && spec.group.is_none()) {
+            return Err(Error::schema(format!(
+                "label {:?}: its objective compares the rows of a list; name the column of the \
+                 lists' IDs at the top of the schema, as in `group = \"request\"`",
+                label.name
+            )));
+        }
         unique("feature", features.iter().map(|feature| &feature.name))?;
         unique("label", labels.iter().map(|label| &label.name))?;
         let parallel = parallel::resolve(&spec, &features)?;
@@ -295,7 +302,7 @@ impl Schema {
     }
 
     /// Returns the schema of the rows that a trained model scores. It has no labels, sample weight,
-    /// user column or passthrough columns, and encodes a missing number as NaN, so that the caller
+    /// user, group or passthrough columns, and encodes a missing number as NaN, so that the caller
     /// can count it before substituting the [default](Number::default).
     #[must_use]
     pub fn for_prediction(&self) -> Self {
@@ -304,6 +311,7 @@ impl Schema {
             labels: Vec::new(),
             weight: None,
             user: None,
+            group: None,
             condition: None,
             ..self.spec.clone()
         };
@@ -431,6 +439,7 @@ impl Schema {
         columns.extend(self.labels.iter().map(|label| label.column.as_str()));
         columns.extend(self.spec.weight.as_deref());
         columns.extend(self.spec.user.as_deref());
+        columns.extend(self.spec.group.as_deref());
         columns.extend(self.condition.iter().flat_map(Filter::columns));
         columns
     }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Columns, Feature, Filter, KeySpec, Number, NumberSpec, PassthroughSpec, Schema, Spec};
+use super::{
+    Columns, Feature, Filter, KeySpec, Number, NumberSpec, Objective, PassthroughSpec, Schema, Spec,
+};
 use crate::Result;
 
 /// The inputs of a schema that a model does not need, such as a position that only training uses.
@@ -103,6 +105,9 @@ impl Schema {
         let tested = self.condition.iter().flat_map(Filter::columns);
         spec.condition.take_if(|_| !tested.into_iter().all(has));
         spec.user.take_if(|column| !has(column));
+        if spec.group.take_if(|column| !has(column)).is_some() {
+            spec.labels.retain(|label| !label.objective.is_some_and(Objective::ranks));
+        }
         Self::new(spec)
     }
 }

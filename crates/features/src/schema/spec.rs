@@ -26,6 +26,10 @@ pub struct Spec {
     /// The column that holds the user ID, for per-user and ranking metrics.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// The column that holds the ID of a row's list, such as a request. The rows of a list are
+    /// adjacent in the data, and stay together in one batch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
     /// The rows to train and evaluate on, in the syntax of SQL's `WHERE`. Default: all.
     #[serde(rename = "where", skip_serializing_if = "Option::is_none")]
     pub condition: Option<String>,

@@ -40,7 +40,13 @@ impl Data {
         if !self.only_scores {
             return Ok(schema.clone());
         }
-        let spec = Spec { labels: Vec::new(), weight: None, user: None, ..schema.spec().clone() };
+        let spec = Spec {
+            labels: Vec::new(),
+            weight: None,
+            user: None,
+            group: None,
+            ..schema.spec().clone()
+        };
         Ok(Schema::new(spec)?)
     }
 

@@ -1,7 +1,7 @@
 //! Reads the tasks of a stream. Each is fetched on a thread of its own while the previous one is
 //! trained.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
 
@@ -31,7 +31,8 @@ const NUMBER_MAX: f32 = 1.8e19;
 /// A block in the order of training.
 ///
 /// Steps, offsets and marks count slots. Every record has one, even if it is not trained, so that
-/// another schema or a new range does not move the others in a task that is partly trained.
+/// another schema or a new range does not move the others in a task that is partly trained. The
+/// rows of a list all take the slot of the first one, so no batch or mark can come between them.
 struct Shuffled {
     /// Its rows are in the order of their slots.
     block: Block,
@@ -52,16 +53,40 @@ impl Shuffled {
         let mut order = Vec::new();
         let mut slots = Vec::new();
         let mut indices = Vec::new();
-        for (slot, index) in shuffle.into_iter().enumerate() {
-            if let Content::Row(row) = &mut block.records[index].content {
-                order.push(std::mem::replace(row, order.len()));
-                slots.push(slot);
-                indices.push(index);
+        let list_ends = list_ends(&block);
+        for (slot, first) in shuffle.into_iter().enumerate() {
+            for index in first..list_ends.get(first).copied().unwrap_or(first + 1) {
+                if let Content::Row(row) = &mut block.records[index].content {
+                    order.push(std::mem::replace(row, order.len()));
+                    slots.push(slot);
+                    indices.push(index);
+                }
             }
         }
         block.rows.reorder(&order);
         Self { block, slots, indices, slots_before: number * BLOCK_ROWS as u64 }
     }
+}
+
+/// Returns for each record the end of the list that it begins, or 0 if it begins none. The result
+/// is empty if the rows are in no lists.
+fn list_ends(block: &Block) -> Vec<usize> {
+    if block.rows.groups.is_empty() {
+        return Vec::new();
+    }
+    let mut ends = vec![0; block.records.len()];
+    let mut first = 0;
+    let mut current = None;
+    for (index, record) in block.records.iter().enumerate() {
+        if let Content::Row(row) = record.content {
+            let id = block.rows.groups[row];
+            if current.replace(id) != Some(id) {
+                first = index;
+            }
+            ends[first] = index + 1;
+        }
+    }
+    ends
 }
 
 /// The blocks of a task, followed by `None`.
@@ -169,8 +194,14 @@ impl<'a> StreamReader<'a> {
                 }
                 let mark = marks.ends.range(slot(first) + 1..).next().copied().unwrap_or(u64::MAX);
                 let available = unread.partition_point(|&row| slot(row) < mark);
+                let count = if block.rows.groups.is_empty() {
+                    batch_rows(available, batch_size)
+                } else {
+                    let surplus = unread.get(batch_size).map_or(u64::MAX, |&row| slot(row));
+                    available.min(unread.partition_point(|&row| slot(row) < surplus))
+                };
                 let batch;
-                (batch, unread) = unread.split_at(batch_rows(available, batch_size));
+                (batch, unread) = unread.split_at(count);
                 let block_end = slots_before + block.records.len() as u64;
                 let end = unread.first().map_or(block_end, |&row| slot(row)).min(mark);
                 let is_last = unread.is_empty() && next.is_none();
@@ -246,7 +277,11 @@ impl<'a> StreamReader<'a> {
                 skipped,
             );
             if !by_arrival.is_empty() {
-                let kept = (0..rows.rows()).filter(|&row| is_kept(&records[shuffled.indices[row]]));
+                // A skipped record takes its list with it.
+                let slots = shuffled.slots.iter().zip(&shuffled.indices);
+                let unkept = slots.filter(|(_, index)| !is_kept(&records[**index]));
+                let unkept = BTreeSet::from_iter(unkept.map(|(slot, _)| *slot));
+                let kept = (0..rows.rows()).filter(|&row| !unkept.contains(&shuffled.slots[row]));
                 let kept = kept.collect();
                 return Ok(Some((shuffled, kept)));
             }
@@ -288,6 +323,7 @@ impl<'a> StreamReader<'a> {
             self.reader.read_options.shuffle_seed().map(|seed| seed ^ u64::from(position));
         let seed = task.origin.map_or(own_seed, |origin| origin.seed);
         let label_use = self.reader.check.options().labels;
+        let batch_size = self.reader.read_options.batch_size;
         let (sender, blocks) = sync_channel(1);
         spawn(move || {
             let mut delivered = 0;
@@ -298,6 +334,7 @@ impl<'a> StreamReader<'a> {
                         continue;
                     }
                     reject_bad_values(&mut block, &schema, label_use);
+                    block.reject_broken_lists(&schema, batch_size);
                     if sender.send(Ok(Some(Shuffled::new(block, seed, index)))).is_err() {
                         break;
                     }
@@ -316,8 +353,8 @@ fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
     thread.spawn(work).map(drop).map_err(Error::Runtime)
 }
 
-/// Counts a record as malformed if a binary label is outside [0, 1], on which the loss would fail
-/// at every restart, or if a number is beyond [`NUMBER_MAX`].
+/// Counts a record as malformed if a binary label is outside [0, 1] or a grade is negative, on
+/// which the loss would fail at every restart, or if a number is beyond [`NUMBER_MAX`].
 fn reject_bad_values(block: &mut Block, schema: &Schema, label_use: LabelUse) {
     let default = (label_use == LabelUse::SchemaLoss).then_some(Objective::Binary);
     let rows = &block.rows;
@@ -327,6 +364,12 @@ fn reject_bad_values(block: &mut Block, schema: &Schema, label_use: LabelUse) {
         if is_binary && !value.is_nan() && !(0.0..=1.0).contains(&value) {
             let row = at / schema.labels().len();
             bad.insert(row, crate::loss::out_of_range(label, value, rows, row).to_string());
+        }
+        if label.ranks() && value < 0.0 {
+            let row = at / schema.labels().len();
+            let Origin { split, row: number } = &rows.origins[row];
+            let place = format!("{}, record {number}, column {:?}", split.file, label.column);
+            bad.insert(row, format!("{place}: the grade {value} is negative"));
         }
     }
     for (at, value) in rows.numbers.iter().enumerate().filter(|(_, value)| value.abs() > NUMBER_MAX)
