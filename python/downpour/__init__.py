@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from downpour._base._environment import worker_count, worker_index
     from downpour._cluster import Cluster, connect
     from downpour._convert import convert, to_torch
+    from downpour._evaluation._report import Report
     from downpour._job import Job
     from downpour._predict import Model, Recommender, assist_export, load
     from downpour._training._loader import Loader, Validation
@@ -65,6 +66,7 @@ __all__ = [
     "NotFoundError",
     "Optimizer",
     "Recommender",
+    "Report",
     "RolledBackError",
     "Schema",
     "Signature",
@@ -104,6 +106,7 @@ _DEFINED_IN = {
     "Model": "_predict",
     "Optimizer": "_training._optimizer",
     "Recommender": "_predict",
+    "Report": "_evaluation._report",
     "Schema": "data._schema",
     "Signature": "data._signature",
     "Storage": "data._storage",
@@ -124,7 +127,7 @@ _DEFINED_IN = {
 
 _WITHOUT_TORCH = {"Model", "Schema", "Storage", "init", "load", "optim", "ray", "spark"}
 _WITHOUT_TORCH |= {"Recommender", "Signature", "interactions", "worker_count", "worker_index"}
-_WITHOUT_TORCH |= {"assist_export"}
+_WITHOUT_TORCH |= {"Report", "assist_export"}
 
 
 def __dir__() -> list[str]:

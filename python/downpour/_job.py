@@ -4,7 +4,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, NoReturn, SupportsFloat
+from typing import Literal, NoReturn, SupportsFloat
 
 import torch
 from numpy.typing import ArrayLike
@@ -14,6 +14,7 @@ from downpour._base import _check, _gpu
 from downpour._base._signals import is_failure
 from downpour._evaluation import _evaluate, _retrieval
 from downpour._evaluation._progressive import ProgressiveValidation
+from downpour._evaluation._report import Report
 from downpour._training._compiled import CompileSource
 from downpour._training._groups import DenseSource, RuleSource, is_for_workers
 from downpour._training._loader import (
@@ -553,7 +554,7 @@ class Job:
         shared: bool | str = False,
         batch_size: int = _evaluate.BATCH_SIZE,
         progress: bool | None = None,
-    ) -> dict[str, Any]:
+    ) -> Report:
         """Scores the model on all of `data`, in evaluation mode and without creating rows.
 
         The other workers wait meanwhile, so one version of the model scores all rows. They also let
@@ -608,9 +609,10 @@ class Job:
         loader = self.loader(data, schema, batch_size, train=False, progress=progress)
         model.network.check_if_trained()
         retrieval = _retrieval.Options(items, exclude, item_feature)
-        return _evaluate.evaluate(
+        fields = _evaluate.evaluate(
             self._worker, loader, retrieval, predict, outputs, k, bool(sampled), shared=shared
         )
+        return Report(fields)
 
     def log_metrics(self, metrics: Mapping[str, SupportsFloat], step: int | None = None) -> None:
         """Adds points to curves of the job's MLflow run, without waiting for the server.

@@ -1,0 +1,269 @@
+"""The result of `Job.evaluate`, as a dictionary, a table and a part of a web page."""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
+
+from downpour._base import _check, _display
+from downpour._base._display import Block, Grid, number
+from downpour._evaluation._page import GRAY, Page
+
+if TYPE_CHECKING:
+    import pandas
+
+#: The order of the metrics in tables. Others follow by their names.
+_ORDER = (
+    *("auc", "ndcg", "recall", "hr", "logloss", "user_auc", "average_precision"),
+    *("normalized_entropy", "calibration", "accuracy", "rmse"),
+)
+#: The most slices, and metrics of a slice, that a report prints.
+_PRINTED_SLICES_MAX = 20
+_PRINTED_METRICS_MAX = 2
+#: The most slices of one column in a chart.
+_DRAWN_SLICES_MAX = 30
+_DRAWN_CHARACTERS_MAX = 24
+
+
+class Slice(TypedDict):
+    """An entry of a report's `slices`: the rows in which a column has one value."""
+
+    column: str
+    value: object
+    samples: int
+    #: An undefined metric is `None`.
+    metrics: dict[str, float | None]
+    #: The lower and the upper end of the 95% confidence interval, for the metrics that have one.
+    intervals: dict[str, Sequence[float]]
+
+
+def in_order(names: Iterable[str]) -> list[str]:
+    """Returns the distinct names of metrics, with the most telling ones first."""
+
+    def place(name: str) -> tuple[int, str, int, str]:
+        family, _, cutoff = name.partition("@")
+        rank = _ORDER.index(family) if family in _ORDER else len(_ORDER)
+        return rank, family, len(cutoff), cutoff
+
+    return sorted(set(names), key=place)
+
+
+def metrics_of(fields: Mapping[str, object]) -> dict[str, float]:
+    """Returns the defined metrics among the fields of a report. Its counts are integers."""
+    found = {name: value for name, value in fields.items() if isinstance(value, float)}
+    return {name: found[name] for name in in_order(found)}
+
+
+class Report(dict[str, Any]):
+    """The result of `Job.evaluate`: a dictionary that prints as a table, also in a notebook.
+
+    The table has the defined metrics beside those of a baseline, which is a `constant` prediction
+    of the mean label, or a retriever's ranking by `popularity`. With several labels, it has a
+    column for each. `dict(report)` shows all fields (docs/reference/evaluation.md).
+
+    Examples:
+        >>> job = cluster.job("reported")
+        >>> history = job.fit(Net(), "clicks.csv", schema)
+        >>> report = job.evaluate("clicks.csv")
+        >>> report["samples"]
+        4
+        >>> print(report)
+        4 samples, model step-1-...
+        metric               model  constant
+        auc                 ...    0.5000
+        logloss             ...    0.6931
+        ...
+    """
+
+    def to_pandas(self, table: Literal["metrics", "slices"] = "metrics") -> "pandas.DataFrame":
+        """Returns a table of the report as a DataFrame.
+
+        Args:
+            table: "metrics" is the printed table, with the metrics' names as its index. "slices"
+                has a row for each slice, with its `column`, `value`, `samples` and metrics. The
+                confidence interval of `auc` is in `auc_low` and `auc_high`, and so on.
+        """
+        _check.choice("table", table, ("metrics", "slices"))
+        _display.require("pandas", "to_pandas")
+        import pandas
+
+        view = ReportView(self)
+        if table == "metrics":
+            frame = pandas.DataFrame(view.columns(), index=view.names(), dtype=float)
+            return frame.rename_axis("metric")
+        rows = []
+        for one in view.slices():
+            row = {"column": one["column"], "value": one["value"], "samples": one["samples"]}
+            for name in in_order(one["metrics"]):
+                value = one["metrics"][name]
+                row[name] = math.nan if value is None else value
+                if name in one["intervals"]:
+                    row[f"{name}_low"], row[f"{name}_high"] = one["intervals"][name]
+            rows.append(row)
+        return pandas.DataFrame(rows or {"column": [], "value": [], "samples": []})
+
+    def to_html(self, path: _check.Path) -> None:
+        """Writes the report as one HTML file. For the curves too, use `History.to_html`.
+
+        It requires the `report` extra.
+        """
+        page = Page("Evaluation")
+        page.warnings(self.get("warnings", []))
+        ReportView(self).draw(page, "Metrics")
+        page.write(path)
+
+    def __repr__(self) -> str:
+        return _display.as_text(ReportView(self).printed())
+
+    def _repr_html_(self) -> str:
+        return _display.as_html(ReportView(self).printed())
+
+
+class ReportView:
+    """Arranges the fields of a report as tables and charts."""
+
+    def __init__(self, report: Mapping[str, Any]) -> None:
+        self._report = report
+
+    def draw(self, page: Page, title: str) -> None:
+        page.heading(title)
+        page.add(*self._summary())
+        if self._report.get("calibration_curve"):
+            page.heading("Calibration")
+            page.add(
+                "Each point is a group of samples with similar predictions. Above the line, the "
+                "model predicts too little. The bars span two standard errors."
+            )
+            self._draw_calibration(page)
+        if slices := self.slices():
+            page.heading("Slices")
+            page.add("Bars and brackets are 95% confidence intervals.")
+            names = _defined_names(slices)
+            for column in dict.fromkeys(one["column"] for one in slices):
+                for name in names[:1]:
+                    self._draw_slices(page, column, name)
+            page.add(_slice_grid(slices, names))
+
+    def slices(self) -> list[Slice]:
+        return list(self._report.get("slices", ()))
+
+    def columns(self) -> dict[str, dict[str, float]]:
+        """Returns the metrics of the model or of each label, and those of the baselines."""
+        own = metrics_of(self._report)
+        if labels := self._report.get("labels"):
+            columns = {name: metrics_of(fields) for name, fields in labels.items()}
+            # Rankings use the first label, and only the top level has them.
+            for metrics in columns.values():
+                if metrics and metrics.items() <= own.items():
+                    metrics.update(own)
+                    break
+            return columns
+        baselines = {
+            "constant": self._constant(),
+            "popularity": self._report.get("popularity") or {},
+        }
+        return {"model": own} | {name: metrics_of(one) for name, one in baselines.items() if one}
+
+    def names(self) -> list[str]:
+        return in_order(name for metrics in self.columns().values() for name in metrics)
+
+    def _constant(self) -> dict[str, float]:
+        """Returns the metrics of always predicting the mean label of the evaluated data."""
+        own = metrics_of(self._report)
+        known = {"auc": 0.5, "user_auc": 0.5, "normalized_entropy": 1.0, "calibration": 1.0}
+        if own.get("normalized_entropy") and "logloss" in own:
+            known["logloss"] = own["logloss"] / own["normalized_entropy"]
+        # Only labels of 0 and 1 have an accuracy, and only their mean tells their variance.
+        if "accuracy" in own and (points := self._report.get("calibration_curve")):
+            total = sum(point["weight"] for point in points)
+            mean = min(sum(point["weight"] * point["label"] for point in points) / total, 1.0)
+            known["accuracy"] = max(mean, 1 - mean)
+            known["average_precision"] = mean
+            known["rmse"] = math.sqrt(mean * (1 - mean))
+        return {name: value for name, value in known.items() if name in own}
+
+    def _summary(self) -> list[Block]:
+        facts = [
+            f"{number(self._report[name])} {name}"
+            for name in ("samples", "items")
+            if name in self._report
+        ]
+        if "version" in self._report:
+            facts.append(f"model {self._report['version']}")
+        columns = self.columns()
+        rows = [
+            [name, *(number(metrics.get(name)) for metrics in columns.values())]
+            for name in self.names()
+        ]
+        undefined: dict[str, list[str]] = {}
+        for name, coverage in self._report.get("coverage", {}).items():
+            # A metric that does not apply to the label has not counted anything.
+            if coverage.get("undefined") and coverage["covered"] + coverage["left_out"] > 0:
+                undefined.setdefault(coverage["undefined"], []).append(name)
+        notes = [f"no {', '.join(names)}: {reason}" for reason, names in undefined.items()]
+        return [", ".join(facts), Grid(["metric", *columns], rows), *notes]
+
+    def printed(self) -> list[Block]:
+        blocks = self._summary()
+        if slices := self.slices():
+            names = _defined_names(slices)[:_PRINTED_METRICS_MAX]
+            blocks += ["", _slice_grid(slices[:_PRINTED_SLICES_MAX], names)]
+            if len(slices) > _PRINTED_SLICES_MAX:
+                blocks.append(f'to_pandas("slices") has all {len(slices):,} slices')
+        return blocks + [f"warning: {message}" for message in self._report.get("warnings", ())]
+
+    def _draw_calibration(self, page: Page) -> None:
+        points = self._report["calibration_curve"]
+        predictions = [point["prediction"] for point in points]
+        labels = [point["label"] for point in points]
+        # Sample weights have no unit, so the number of samples is estimated from their shares.
+        rows = (
+            self._report.get("coverage", {})
+            .get("calibration", {})
+            .get("covered", self._report["samples"])
+        )
+        scale = rows / sum(point["weight"] for point in points)
+        errors = [
+            2 * math.sqrt(max(label * (1 - label), 0) / (scale * point["weight"]))
+            for label, point in zip(labels, points, strict=True)
+        ]
+        with page.chart("Mean label by prediction", 3.4) as axes:
+            ends = [min(predictions + labels), max(predictions + labels)]
+            axes.plot(ends, ends, "--", color=GRAY, label="calibrated")
+            axes.errorbar(predictions, labels, errors, marker="o", label="model")
+            axes.set(xlabel="predicted probability", ylabel="mean label")
+            axes.legend()
+
+    def _draw_slices(self, page: Page, column: str, name: str) -> None:
+        slices = [one for one in self.slices() if one["column"] == column]
+        title = f"{name} by {column}"
+        if len(slices) > _DRAWN_SLICES_MAX:
+            title += f", the {_DRAWN_SLICES_MAX} largest of {len(slices):,} slices"
+            slices = sorted(slices, key=lambda one: -one["samples"])[:_DRAWN_SLICES_MAX]
+        with page.chart(title, 0.9 + 0.2 * len(slices)) as axes:
+            for row, one in enumerate(slices):
+                if name in one["intervals"]:
+                    axes.plot(one["intervals"][name], [row, row], color="C0")
+                if (value := one["metrics"].get(name)) is not None:
+                    axes.plot([value], [row], "o", color="C0")
+            if self._report.get(name) is not None:
+                axes.axvline(self._report[name], linestyle="--", color=GRAY)
+            values = [str(one["value"])[:_DRAWN_CHARACTERS_MAX] for one in slices]
+            axes.set_yticks(range(len(slices)), values)
+            axes.set(xlabel=f"{name} (dashed: all rows)", ylim=(len(slices) - 0.5, -0.5))
+
+
+def _defined_names(slices: Sequence[Slice]) -> list[str]:
+    return in_order(name for one in slices for name in metrics_of(one["metrics"]))
+
+
+def _slice_grid(slices: Sequence[Slice], names: Sequence[str]) -> Grid:
+    rows = []
+    for one in slices:
+        row = [one["column"], str(one["value"]), number(one["samples"])]
+        for name in names:
+            cell = number(one["metrics"].get(name))
+            if name in one["intervals"]:
+                cell += f" [{', '.join(map(number, one['intervals'][name]))}]"
+            row.append(cell)
+        rows.append(row)
+    return Grid(["column", "value", "samples", *names], rows, names=2)
