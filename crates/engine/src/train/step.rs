@@ -103,7 +103,7 @@ pub(crate) struct Context {
     pub(crate) on_nonfinite: OnNonFinite,
     pub(crate) metrics: Mutex<MetricsLogger>,
     pub(crate) losses: Mutex<LossCheck>,
-    memorizing: Arc<Mutex<MemorizingCheck>>,
+    pub(super) memorizing: Arc<Mutex<MemorizingCheck>>,
     pub(crate) dense: Vec<DenseVariable>,
     pub(crate) optimizers: Optimizers,
     /// Number of open steps.
