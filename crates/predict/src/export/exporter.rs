@@ -106,7 +106,8 @@ impl Exporter {
         // A registry gets its files from the staging directory.
         let parts =
             if self.registry.is_none() { Parts::Shared(&self.destination) } else { Parts::All };
-        Ok((origin, write_to(repository, manifest, &staging, parts, self.options.clone()).await?))
+        let writing = write_to(repository, manifest, &staging, parts, self.options.clone());
+        Ok((origin, Box::pin(writing).await?))
     }
 
     async fn register(
