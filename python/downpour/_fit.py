@@ -306,6 +306,11 @@ class SchemaLoss:
             raise ValueError(f"outputs names {name!r}, but the labels are {list(schema.labels)}")
         for name in schema.labels:
             is_regression = schema.objectives.get(name) == "regression"
+            if _outputs.declared(outputs, name) == "values" and name in schema.classes:
+                raise ValueError(
+                    f"outputs is 'values' for the multiclass label {name!r}; pass 'logits' or "
+                    "'probabilities', or pass `loss`"
+                )
             if _outputs.declared(outputs, name) == "values" and not is_regression:
                 raise ValueError(
                     f"outputs is 'values' for the binary label {name!r}; set `objective = "
@@ -326,28 +331,29 @@ class SchemaLoss:
             return self._mean_loss(batch, results)
 
     def _mean_loss(self, batch: Batch, results: Tensor) -> Tensor:
-        labels = batch.labels.reshape(results.shape).to(results)
+        labels = batch.labels.reshape(len(results), -1).to(results)
         weights = (~labels.isnan()).to(results)
         weights = weights / weights.sum(0).clamp(min=1)
         if batch.loss_weights is not None:
             weights = weights * batch.loss_weights.to(results).unsqueeze(1)
         labels = labels.nan_to_num()
         losses = [
-            self._losses(index, results[:, index], labels[:, index])
-            for index in range(len(self._kinds))
+            self._losses(index, columns.squeeze(1), labels[:, index])
+            for index, columns in enumerate(results.split(list(self._schema.output_widths), 1))
         ]
         return (torch.stack(losses, 1) * weights).sum()
 
     def _run(self, batch: Batch) -> Tensor:
         results = self._predict(batch)
-        shape = (len(batch), len(self._schema.labels))
-        if not isinstance(results, Tensor) or results.shape not in (shape, batch.labels.shape):
+        size = len(batch)
+        if not isinstance(results, Tensor) or not _outputs.fits_labels(self._schema, results, size):
             got = list(results.shape) if isinstance(results, Tensor) else type(results).__name__
+            expected = _outputs.describe_shape(self._schema, size)
             raise UsageError(
-                f"model must return a tensor of the labels' shape {list(batch.labels.shape)}, got "
-                f"{got}; for other results, pass `loss`"
+                f"model must return a tensor of the labels' {expected}, got {got}; for other "
+                "results, pass `loss`"
             )
-        return results.reshape(shape).float()
+        return results.reshape(size, -1).float()
 
     def _run_first(self, batch: Batch) -> Tensor:
         model = self._model
@@ -373,6 +379,10 @@ class SchemaLoss:
         factor: float = spec.get("loss_weight", 1.0)
         if self._kinds[index] == "values":
             return factor * F.mse_loss(results, labels, reduction="none")
+        if "classes" in spec:
+            if self._kinds[index] == "probabilities":
+                results = results.clamp(min=torch.finfo(results.dtype).tiny).log()
+            return factor * F.cross_entropy(results, labels.long(), reduction="none")
         # With class weights, the loss is a multiple of the cross-entropy of another target.
         positive: Tensor = spec.get("positive_weight", 1.0) * labels
         total: Tensor = positive + spec.get("negative_weight", 1.0) * (1 - labels)
@@ -387,7 +397,7 @@ def _check_labels(schema: Schema, batch: Batch) -> None:
     for name, labels in batch.host_labels.items():
         objective = schema.objectives.get(name)
         # The usual batch has only zeros and ones, which takes few operations to see.
-        if objective == "regression" or (labels == labels.astype(bool)).all():
+        if objective not in (None, "binary") or (labels == labels.astype(bool)).all():
             continue
         is_invalid = (labels < 0) | (labels > 1)
         if objective is None:
@@ -395,6 +405,6 @@ def _check_labels(schema: Schema, batch: Batch) -> None:
         if np.any(is_invalid):
             raise DataError(
                 f"label {name!r} has values other than 0 and 1; in the schema, set `objective "
-                '= "regression"` or a `threshold`, or `objective = "binary"` for values from 0 '
-                "to 1"
+                '= "regression"`, `classes` or a `threshold`, or `objective = "binary"` for values '
+                "from 0 to 1"
             )

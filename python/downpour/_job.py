@@ -567,8 +567,8 @@ class Job:
                 The batch is on the model's device. Its IDs stay on the CPU, unless the model was
                 trained by a loader without a `device`. A retrieval model returns a dictionary with
                 the vectors `user` and `item`, both `[batch, dim]`.
-            outputs: Whether the results for binary labels are "logits" or "probabilities", or a
-                dictionary that says so for each label. Default: as for `export`.
+            outputs: Whether the results for binary and multiclass labels are "logits" or
+                "probabilities", or a dictionary with one for each label. Default: as for `export`.
             sampled: Whether `data` has kept its negatives at the schema's `negative_sampling_rate`,
                 like the training data. By default it is complete. The metrics describe complete
                 data either way, and a warning tells if the labels contradict this argument.
@@ -736,10 +736,10 @@ class Job:
                 `lambda batch: model(batch.ids(), batch.numbers)`. If the result is a dictionary
                 with the vectors `user` and `item`, the export is a retrieval model, whose `score`
                 is their dot product.
-            outputs: "logits" to turn the model's results into probabilities with the sigmoid, or
-                "probabilities" or "values" to keep them as they are, or a dictionary that has one
-                of these for each prediction's name. Default: what the job's `signature` says, which
-                keeps this argument. What it lacks is inferred, or else the call fails
+            outputs: "logits" to turn the model's results into probabilities with the sigmoid or the
+                softmax, "probabilities" or "values" to keep them as they are, or a dictionary that
+                has one of these for each prediction's name. Default: what the job's `signature`
+                says, which keeps this argument. What it lacks is inferred, or else the call fails
                 (docs/reference/python.md#signatures).
             rows: The precision of the exported embedding rows.
             unseen: Whether a key without a row gets its "initial" value, as in training, or zeros.

@@ -90,6 +90,7 @@ class Model:
         version: The name of the checkpoint that was exported.
         inputs: The columns that a frame must have.
         outputs: The columns that the model predicts.
+        classes: For each output of a multiclass label, the classes in the order of its values.
 
     Examples:
         >>> job = cluster.job("exported")
@@ -112,6 +113,7 @@ class Model:
         self.version = self.native.version()
         self.inputs = tuple(map(Input._make, self.native.inputs()))
         self.outputs = tuple(map(Output._make, self.native.outputs()))
+        self.classes = {name: tuple(names) for name, names in self.native.classes().items()}
 
     def predict(self, frame: Frame, outputs: str | Sequence[str] | None = None) -> Frame:
         """Scores each row of a frame, on the calling thread and without holding the GIL.
@@ -126,7 +128,8 @@ class Model:
 
         Returns:
             A frame of the same kind with one float32 column per output, and with the index of a
-            pandas frame. A binary label gives a probability. A wide output gives an array per row.
+            pandas frame. A binary label gives a probability. A wide output gives an array per row,
+            such as the probabilities of the `classes` of a multiclass label.
 
         Raises:
             DataError: A column is absent, or a value is invalid, such as an ID that has lost digits

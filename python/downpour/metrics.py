@@ -3,6 +3,10 @@
 All arguments are tensors, arrays or lists with one value per sample. `weights` defaults to 1 for
 every sample. A sample whose label is NaN is left out. A metric that is undefined, for example for
 lack of samples, is NaN and emits a warning.
+
+For a multiclass label, `logits` has shape `[samples, classes]`, and `labels` has the index of each
+sample's class. `accuracy`, `auc`, `average_precision`, `log_loss`, `macro_f1` and
+`normalized_entropy` accept that.
 """
 
 import math
@@ -21,8 +25,10 @@ from downpour.data._keys import Ids, Keys, to_keys
 __all__ = [
     "accuracy",
     "auc",
+    "average_precision",
     "calibration",
     "log_loss",
+    "macro_f1",
     "ndcg",
     "normalized_entropy",
     "recall",
@@ -45,12 +51,43 @@ def auc(
 
     With `users`, it returns the group AUC: the mean of each user's own AUC, weighted by the user's
     number of samples or sum of `weights`. Users with only one class are left out.
+
+    With many classes, it returns the mean one-vs-rest AUC of the probabilities, over the classes
+    that occur.
     """
     return _metric("auc", "logits", logits, labels, weights, users)
 
 
+def average_precision(
+    logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None
+) -> float:
+    """Returns the mean precision at the scores of the positive samples.
+
+    It equals `sklearn.metrics.average_precision_score`, and is undefined if only one class occurs.
+    A constant prediction gets the share of the positives. With many classes, it is a mean as for
+    `auc`.
+
+    Examples:
+        >>> downpour.metrics.average_precision([3.0, 2.0, 1.0, 0.0], [1, 0, 0, 1])
+        0.75
+    """
+    return _metric("average_precision", "logits", logits, labels, weights)
+
+
+def macro_f1(logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None) -> float:
+    """Returns the mean F1 score of the classes that occur or are predicted.
+
+    `logits` has shape `[samples, classes]`, and the highest one of a sample is its prediction.
+
+    Examples:
+        >>> downpour.metrics.macro_f1([[2, 0, 0], [0, 2, 0], [0, 2, 0]], [0, 1, 1])
+        1.0
+    """
+    return _metric("macro_f1", "logits", logits, labels, weights)
+
+
 def log_loss(logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None) -> float:
-    """Returns the mean binary cross-entropy, in nats. Labels are between 0 and 1."""
+    """Returns the mean cross-entropy, in nats. Binary labels are between 0 and 1."""
     return _metric("log_loss", "logits", logits, labels, weights)
 
 
@@ -101,8 +138,10 @@ def recall(scores: ArrayLike, labels: ArrayLike, k: int = 10, *, users: Ids | No
 def ndcg(scores: ArrayLike, labels: ArrayLike, k: int = 10, *, users: Ids | None = None) -> float:
     """Returns the mean normalized discounted cumulative gain, with the arguments of `recall`.
 
-    A relevant item at position `p`, from 1 to `k`, gains `1 / log2(p + 1)`. A user's sum is divided
-    by that of the best order (Järvelin and Kekäläinen, 2002).
+    A relevant item at position `p`, from 1 to `k`, gains `label / log2(p + 1)`, as in scikit-learn.
+    A user's sum is divided by that of the best order (Järvelin and Kekäläinen, 2002). Of two items
+    with the same score, the one with the lower label comes first. For the exponential gains of
+    LightGBM, pass `2 ** labels - 1`.
 
     Examples:
         >>> downpour.metrics.ndcg([0.9, 0.5, 0.1], [0, 0, 1], users=["ada", "ada", "ada"])
@@ -112,7 +151,7 @@ def ndcg(scores: ArrayLike, labels: ArrayLike, k: int = 10, *, users: Ids | None
 
 
 def accuracy(logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None) -> float:
-    """Returns the fraction of samples whose label is predicted with a probability above 0.5."""
+    """Returns the fraction of samples whose class is predicted as the most probable one."""
     return _metric("accuracy", "logits", logits, labels, weights)
 
 
@@ -146,9 +185,14 @@ def _metric(
     weights: ArrayLike | None,
     users: Ids | None = None,
 ) -> float:
-    scores = _column(argument, scores)
+    scores = _floats(argument, scores)
+    takes_classes = metric not in ("calibration", "rmse") and users is None
+    has_classes = takes_classes and scores.ndim == 2 and scores.shape[1] > 1
+    if metric == "macro_f1" and not has_classes:
+        raise ValueError(f"logits must have shape [samples, classes], got {list(scores.shape)}")
+    scores = scores if has_classes else _column(argument, scores)
     labels = _column("labels", labels, len(scores))
-    weights = np.ones_like(scores) if weights is None else _column("weights", weights, len(scores))
+    weights = np.ones_like(labels) if weights is None else _column("weights", weights, len(scores))
     known = ~np.isnan(labels)
     keys = None if users is None else _users(users, len(scores))[known]
     scores, labels, weights = scores[known], labels[known], weights[known]
@@ -157,16 +201,26 @@ def _metric(
             raise ValueError(f"{name} has a value that is not finite")
     if (weights < 0).any():
         raise ValueError("weights has a negative value")
-    takes_shares = metric in ("log_loss", "normalized_entropy", "calibration")
-    if takes_shares and ((labels < 0) | (labels > 1)).any():
-        raise ValueError("labels must be between 0 and 1")
-    if metric in ("auc", "accuracy") and ((labels != 0) & (labels != 1)).any():
-        raise ValueError("labels must be 0 or 1")
-    value = _native.metric(metric, [scores, labels, weights], keys)
+    if has_classes:
+        classes = scores.shape[1]
+        if not np.isin(labels, np.arange(classes)).all():
+            raise ValueError(f"labels must be indices of classes, from 0 to {classes - 1}")
+        value = _native.class_metric(metric, [scores.ravel(), labels, weights], classes)
+    else:
+        _check_range(metric, labels)
+        value = _native.metric(metric, [scores, labels, weights], keys)
     if value is None:
         cause = "only one class occurs" if weights.any() else "there are no samples"
         warnings.warn(f"{metric} is undefined, because {cause}", RuntimeWarning, stacklevel=3)
     return math.nan if value is None else value
+
+
+def _check_range(metric: str, labels: NDArray[np.float32]) -> None:
+    takes_shares = metric in ("log_loss", "normalized_entropy", "calibration")
+    if takes_shares and ((labels < 0) | (labels > 1)).any():
+        raise ValueError("labels must be between 0 and 1")
+    if metric in ("auc", "average_precision", "accuracy") and not np.isin(labels, (0, 1)).all():
+        raise ValueError("labels must be 0 or 1")
 
 
 def _users(users: Ids, count: int) -> Keys:
@@ -206,6 +260,8 @@ def rank_by_user(
     known = np.flatnonzero(~np.isnan(labels))
     if np.isnan(scores[known]).any():
         raise ValueError("scores has a value that is NaN")
+    if np.isposinf(labels).any():
+        raise ValueError("labels has a value that is not finite")
     order = known[users[known].argsort()]
     ranking = _native.Ranking(cutoffs)
     for rows in np.split(order, np.flatnonzero(np.diff(users[order])) + 1):

@@ -190,3 +190,44 @@ def test_a_ranking_that_lacks_an_input_is_refused(job):
     ]:
         with pytest.raises(ValueError, match=message):
             job.evaluate(test, schema, **options)
+
+
+def test_ndcg_of_each_label_takes_its_grades(job):
+    frame = scored().assign(t=np.arange(600) // 5, stars=np.arange(600) % 5 + 1)
+    labels = [{"column": "stars", "objective": "regression"}, {"column": "click"}]
+    job.optimizer(Net())
+
+    def predict(batch):
+        return torch.stack([-batch.labels[:, 0], batch.numbers[:, 0]], 1)
+
+    report = job.evaluate(frame, SCORED | {"label": labels}, predict, outputs="logits", k=5)
+    stars, click, logit = (
+        frame[name].to_numpy().reshape(-1, 5) for name in ("stars", "click", "logit")
+    )
+    assert report["ndcg@5"] == pytest.approx(reference.ndcg_score(stars, -stars), abs=1e-6)
+    assert report["labels"]["stars"]["ndcg@5"] == report["ndcg@5"]
+    assert_ranks(report["labels"]["click"], zip(logit, click, strict=True), 5)
+
+
+@pytest.mark.parametrize("monitor", ["ndcg@3", "recall@2:max", "hr@4", "mean.ndcg@3"])
+def test_monitor_selects_the_cutoff_of_a_ranker(cluster, tmp_path, monitor):
+    frame = scored()
+    second = [{"column": "click", "name": "again"}] if "mean" in monitor else []
+    model = downpour.models.DCNv2(SCORED | {"label": SCORED["label"] + second}, hidden=[4])
+    validation = downpour.Validation(frame, monitor=monitor, keep_best=True)
+    with cluster.job("ranked", shards=1, checkpoints=tmp_path) as job:
+        best = job.fit(model, frame, epochs=2, validation=validation)["best"]
+        report = job.evaluate(frame, k=[2, 3, 4])
+    cluster.delete_job("ranked")
+    name = best["metric"].removeprefix("mean.")
+    values = [scores[name] for scores in report.get("labels", {"": report}).values()]
+    assert best["value"] == pytest.approx(np.mean(values), abs=1e-6)
+
+
+def test_monitor_selects_the_cutoff_of_a_retriever(job):
+    model = downpour.models.TwoTower(PAIRS, "item")
+    with pytest.raises(ValueError, match="such as 'recall@10'"):
+        job.fit(model, pairs(99, 0), validation=downpour.Validation(pairs(50, 1), monitor="recall"))
+    validation = downpour.Validation(pairs(50, 1), monitor="recall@25")
+    history = job.fit(model, pairs(99, 0), epochs=1, validation=validation)
+    assert history["best"]["value"] == history["validation"][-1]["recall@25"]

@@ -19,6 +19,7 @@ def test_metrics_match_scikit_learn(weighted):
     probabilities = 1 / (1 + np.exp(-logits))
     for ours, theirs, scores in (
         (metrics.auc, reference.roc_auc_score, logits),
+        (metrics.average_precision, reference.average_precision_score, logits),
         (metrics.log_loss, reference.log_loss, probabilities),
         (metrics.accuracy, reference.accuracy_score, logits > 0),
         (metrics.rmse, reference.root_mean_squared_error, logits),
@@ -40,3 +41,17 @@ def test_auc_ranks_raw_logits_counts_ties_as_half_and_needs_two_classes():
 
 def test_counts_are_relevant_above_zero():
     assert metrics.recall([[4, 3, 2, 1]], [[3, -1, 0, 0.5]], k=2) == 0.5
+
+
+def test_ndcg_takes_grades_as_scikit_learn_does():
+    random = np.random.default_rng(0)
+    grades = random.integers(0, 6, (200, 12))
+    scores = random.normal(grades, 2)
+    for k in (1, 5, 20):
+        expected = reference.ndcg_score(grades, scores, k=k)
+        assert metrics.ndcg(scores, grades, k) == pytest.approx(expected, abs=1e-6)
+
+
+def test_ties_put_the_lower_grade_first():
+    backward = metrics.ndcg([[3, 2, 1]], [[0, 1, 5]])
+    assert metrics.ndcg([[0, -0.0, 0]], [[5, 0, 1]]) == backward < 1

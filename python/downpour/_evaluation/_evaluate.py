@@ -3,6 +3,7 @@
 import hashlib
 import json
 import logging
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
@@ -44,7 +45,21 @@ def validator(
         return lambda sharing: subject()
     plain = load(subject)
     options = _retrieval.Options(seen=_retrieval.Seen(trained_on))
-    return lambda sharing: evaluate(worker, plain, options, given.predict, sharing=sharing)
+    k = _cutoff(given.monitor or "")
+    return lambda sharing: evaluate(worker, plain, options, given.predict, k=k, sharing=sharing)
+
+
+def _cutoff(monitor: str) -> int | None:
+    """Returns the cutoff in a monitor such as "ndcg@10" or "buy.recall@5:max"."""
+    found = re.fullmatch(r"(?:.*\.)?(ndcg|recall|hr)(?:@([^.:]*))?(?::max|:min)?", monitor)
+    if found is None:
+        return None
+    metric, cutoff = found.groups("")
+    if not re.fullmatch("[1-9][0-9]*", cutoff):
+        raise ValueError(
+            f"monitor needs a cutoff from 1 on, such as '{metric}@10', got {monitor!r}"
+        )
+    return int(cutoff)
 
 
 def _as_peer(worker: Worker, version: str, name: bool | str, outputs: Outputs) -> Sharing:
@@ -172,42 +187,61 @@ class _LabelScores:
         self, loader: ScoredLoader, reading: Reading, cutoffs: list[int], is_young: bool
     ) -> None:
         self._loader = loader
-        self._labels = loader.schema.labels
+        self._schema = loader.schema
         self._reading = reading
         self._is_young = is_young
         self._kinds: list[str] = []
         self._doubt: str | None = None
         self._cutoffs = cutoffs
-        #: With cutoffs, each batch's scores and values of the first label, and its users.
-        self._ranked: list[tuple[Tensor, Tensor, Tensor]] = []
+        #: With cutoffs, each batch's scores, grades and users, by label.
+        self._ranked: dict[str, list[tuple[Tensor, Tensor, Tensor]]] = {}
 
     def add(self, batch: Batch, returned: Tensor) -> None:
-        results = _as_matrix(returned, batch, len(self._labels)).to("cpu", torch.float32)
+        if not _outputs.fits_labels(self._schema, returned, len(batch)):
+            expected = _outputs.describe_shape(self._schema, len(batch))
+            raise ValueError(f"predict must return {expected}, got {list(returned.shape)}")
+        results = returned.to("cpu", torch.float32)
         if not self._kinds:
             self._decide(batch, returned)
-        for label, kind, values in zip(self._labels, self._kinds, results.T, strict=True):
+        per_label = _outputs.per_label(self._schema, results)
+        for result, kind in zip(per_label, self._kinds, strict=True):
             if kind == "probabilities":
-                _outputs.require_probabilities(label, values)
+                _outputs.require_probabilities(result.name, result.columns())
         self._loader.add_results(results, self._kinds)
         if self._cutoffs:
-            self._keep_for_ranking(batch, results)
+            self._keep_for_ranking(batch, per_label)
 
     def _decide(self, batch: Batch, returned: Tensor) -> None:
         results = _outputs.per_label(self._loader.schema, returned)
         self._kinds = self._reading.decide(results, batch)
+        for result, kind in zip(results, self._kinds, strict=True):
+            if result.classes and kind == "values":
+                raise ValueError(
+                    f"outputs is 'values' for the multiclass label {result.name!r}; pass 'logits' "
+                    "or 'probabilities'"
+                )
         self._doubt = self._reading.contradiction(results, batch)
         if self._doubt and not self._is_young:
             raise UsageError(self._doubt)
 
-    def _keep_for_ranking(self, batch: Batch, results: Tensor) -> None:
+    def _keep_for_ranking(self, batch: Batch, results: list[_outputs.Result]) -> None:
         if batch.users is None:
-            raise UsageError("k ranks the rows of each user; set `user` in the schema")
+            raise UsageError("a metric at k ranks the rows of each user; set `user` in the schema")
         if self._loader.options.sampled:
             raise UsageError("k cannot rank the negatives that sampling removed; use complete data")
-        labels = batch.labels.cpu().reshape(len(batch), -1)[:, 0]
+        if all(result.classes for result in results):
+            raise UsageError(
+                "a metric at k needs one score per row, but a multiclass label has several; make "
+                "the label binary or a regression, or use `downpour.metrics` on your own scores"
+            )
+        users = batch.users.cpu()
+        labels = batch.labels.cpu().reshape(len(batch), -1)
         if batch.weights is not None:
-            labels = labels.where(batch.weights.cpu() > 0, torch.nan)
-        self._ranked.append((results[:, 0].to("cpu", copy=True), labels, batch.users.cpu()))
+            labels = labels.where(batch.weights.cpu().unsqueeze(1) > 0, torch.nan)
+        for result, grades in zip(results, labels.T, strict=True):
+            if not result.classes:
+                rows = (result.values().clone(), grades, users)
+                self._ranked.setdefault(result.name, []).append(rows)
 
     def report(self) -> dict[str, Any]:
         report = self._loader.report
@@ -217,18 +251,13 @@ class _LabelScores:
             _log.warning("%s", warning)
         else:
             self._reading.store()
-        if self._ranked:
-            scores, labels, users = map(torch.cat, zip(*self._ranked, strict=True))
-            ranked = metrics.rank_by_user(scores, labels, users, self._cutoffs)
-            report["coverage"] |= ranked.coverage
-            report |= ranked.values
+        for label, batches in self._ranked.items():
+            scores, grades, users = map(torch.cat, zip(*batches, strict=True))
+            ranked = metrics.rank_by_user(scores, grades, users, self._cutoffs)
+            sections = [report["labels"][label]] if "labels" in report else []
+            if label == self._schema.labels[0]:
+                sections.append(report)
+            for section in sections:
+                section["coverage"] |= ranked.coverage
+                section.update(ranked.values)
         return report
-
-
-def _as_matrix(results: Tensor, batch: Batch, labels: int) -> Tensor:
-    shape = [len(batch), labels]
-    if list(results.shape) not in (shape, list(batch.labels.shape)):
-        raise ValueError(
-            f"predict must return shape {list(batch.labels.shape)}, got {list(results.shape)}"
-        )
-    return results.reshape(shape)

@@ -29,6 +29,9 @@ YOUNG_STEPS = 100
 #: A model that fits binary labels without a sigmoid overshoots 0 and 1 by less than this.
 _OVERSHOOT = 0.5
 
+#: How far rounding, also to bfloat16, may take the sum of a sample's class probabilities from 1.
+_SUM_ROUNDING = 0.02
+
 _FIX = "pass outputs='logits' or outputs='probabilities', or give the model a `signature`"
 
 
@@ -40,6 +43,12 @@ class Result(NamedTuple):
     tensor: Tensor
     start: int
     width: int = 1
+    #: For a multiclass label, the class of each column.
+    classes: tuple[str, ...] = ()
+
+    def columns(self) -> Tensor:
+        """Returns those columns with shape `[batch, width]`, on their device."""
+        return self.tensor.reshape(len(self.tensor), -1)[:, self.start : self.start + self.width]
 
     def values(self, tensor: Tensor | None = None) -> Tensor:
         """Returns those columns on the CPU, from another tensor of the same shape if given."""
@@ -48,7 +57,25 @@ class Result(NamedTuple):
 
 
 def per_label(schema: Schema, tensor: Tensor) -> list[Result]:
-    return [Result(label, label, tensor, index) for index, label in enumerate(schema.labels)]
+    results = []
+    start = 0
+    for label, width in zip(schema.labels, schema.output_widths, strict=True):
+        results.append(Result(label, label, tensor, start, width, schema.classes.get(label, ())))
+        start += width
+    return results
+
+
+def fits_labels(schema: Schema, tensor: Tensor, size: int) -> bool:
+    """Returns whether a tensor has the results for all labels of `size` samples."""
+    width = sum(schema.output_widths)
+    return tensor.shape == (size, width) or (width == 1 and tensor.shape == (size,))
+
+
+def describe_shape(schema: Schema, size: int) -> str:
+    """Names the shape that `fits_labels` expects."""
+    width = sum(schema.output_widths)
+    shape = f"shape {[size] if width == 1 else [size, width]}"
+    return f"{shape}, with a column for each class" if schema.classes else shape
 
 
 class Reading:
@@ -113,8 +140,9 @@ class Reading:
         for result, objective in zip(results, objectives, strict=True):
             given = declared(self._given, result.name)
             if objective == "regression" and (for_loss or isinstance(self._given, str)):
-                # One word is about the binary labels. If there are none, it is about soft labels.
-                is_soft = "binary" not in objectives and result.label not in self._in_schema()
+                # One word is about the other labels. If there are none, it is about soft labels.
+                has_others = "binary" in objectives or "multiclass" in objectives
+                is_soft = not has_others and result.label not in self._in_schema()
                 given = given if is_soft else None
             output = Output(given, result.label) if given else self._find(result, objective)
             if given == "logits" and self._is_bounded(result):
@@ -124,7 +152,8 @@ class Reading:
             if objective == "regression" and given in ("logits", "probabilities"):
                 self._warn_unless_soft(result.label, batch)
             if output.kind == "probabilities":
-                require_probabilities(result.name, result.values())
+                width = len(result.classes) or 1
+                require_probabilities(result.name, result.values().reshape(-1, width))
             self._outputs[result.name] = Output(output.kind, output.label) if for_loss else output
         # The record holds all tensors of its pass.
         self.trials = lambda result: iter(())
@@ -152,7 +181,7 @@ class Reading:
         """
         for result in results:
             output = self._outputs[result.name]
-            if output.kind != "logits" or declared(self._given, result.name):
+            if output.kind != "logits" or result.classes or declared(self._given, result.name):
                 continue
             if output.inferred:
                 values = result.values()
@@ -170,7 +199,7 @@ class Reading:
 
     def _misfit(self, kind: str, result: Result, batch: Batch | None) -> tuple[float, float] | None:
         labels = self._labels(result.label, batch)
-        if batch is None or labels is None:
+        if batch is None or labels is None or result.classes:
             return None
         weights = torch.ones_like(labels) if batch.weights is None else batch.weights.cpu()
         return _misfit(kind, result.values(), labels, weights)
@@ -233,8 +262,12 @@ class Reading:
         return _probe.kind_by_range(result.values(), map(result.values, self.trials(result.tensor)))
 
     def _is_bounded(self, result: Result) -> bool:
-        is_in_range = _probe.are_probabilities(result.values())
-        return is_in_range and self._kind_by_range(result) == "probabilities"
+        if not _probe.are_probabilities(result.values()):
+            return False
+        kind = self._kind_by_range(result)
+        if kind is None and result.classes:
+            return _sum_to_one(result.values().reshape(-1, result.width))
+        return kind == "probabilities"
 
     def _find(self, result: Result, objective: str | None) -> Output:
         known = self._known(result.name)
@@ -246,20 +279,24 @@ class Reading:
                 raise UsageError(
                     f"the signature says that the results for {result.name!r} are logits, but this "
                     "model's always lie between 0 and 1; pass outputs='probabilities', or remove "
-                    "the sigmoid"
+                    f"the {'softmax' if result.classes else 'sigmoid'}"
                 )
             return known
+        if result.classes:
+            # The softmax ignores an offset, so log-probabilities are logits too.
+            kind = "probabilities" if self._is_bounded(result) else "logits"
+            return Output(kind, result.label, inferred=True)
         if objective is None:
             raise UsageError(
                 f"cannot tell whether label {result.label!r} is binary; pass outputs='logits', "
                 "outputs='probabilities' or outputs='values'"
             )
-        if (kind := self._kind_by_range(result)) is None:
+        if (found := self._kind_by_range(result)) is None:
             raise UsageError(
                 f"cannot tell whether the model's results for {result.name!r} are logits or "
                 f"probabilities; {_FIX}. Pass outputs='values' if they are neither"
             )
-        return Output(kind, result.label, inferred=True)
+        return Output(found, result.label, inferred=True)
 
 
 def _misfit(
@@ -285,11 +322,21 @@ def _misfit(
     return (mean(taken), mean(labels)) if is_significant and has_mean and is_closer else None
 
 
+def _sum_to_one(values: Tensor) -> bool:
+    return bool(((values.sum(1) - 1).abs() <= _SUM_ROUNDING).all())
+
+
 def require_probabilities(name: str, values: Tensor) -> None:
+    """Checks the results for one label, with shape `[batch, 1]` or `[batch, classes]`."""
     if not _probe.are_probabilities(values):
         raise UsageError(
             f"the model's results for {name!r} were taken as probabilities, but some are "
             "not between 0 and 1; pass outputs='logits' if they are logits"
+        )
+    if values.shape[1] > 1 and not values.isnan().any() and not _sum_to_one(values):
+        raise UsageError(
+            f"the model's results for {name!r} were taken as probabilities, but those of a sample "
+            "do not sum to 1; return the logits of the classes, or their softmax"
         )
 
 

@@ -49,7 +49,7 @@ class ProgressiveValidation:
         self._loop = loop
         #: The first label and the weights of each batch that has no scores yet, by its number.
         self._waiting: dict[int | None, tuple[Floats, Floats]] = {}
-        self._has_binary_label = any(
+        self._has_scored_label = any(
             schema.objectives.get(label) != "regression" for label in schema.labels[:1]
         )
         #: The item vectors of a retriever's latest samples.
@@ -118,7 +118,7 @@ class ProgressiveValidation:
             _log.warning("the job stores no network until job.export gets `outputs`")
 
     def score(self, batch: Batch, logits: Tensor) -> None:
-        if (targets := self._waiting.pop(batch.number, None)) and self._has_binary_label:
+        if (targets := self._waiting.pop(batch.number, None)) and self._has_scored_label:
             self._read(logits, partial(self._add_logits, targets))
 
     def _read(self, scores: Tensor, receive: Callable[[Floats], None]) -> None:
@@ -135,13 +135,15 @@ class ProgressiveValidation:
             self._loop.native.score_stream(logits, *targets)
 
     def _add_probabilities(self, name: str, targets: tuple[Floats, Floats], values: Floats) -> None:
-        probabilities = torch.from_numpy(values)
+        width = self._schema.output_widths[0]
+        probabilities = torch.from_numpy(values).reshape(-1, width)
         try:
             _outputs.require_probabilities(name, probabilities)
         except UsageError as error:
             self._give_up(error)
         else:
-            self._add_logits(targets, probabilities.logit(1e-7).numpy())
+            logits = probabilities.logit(1e-7) if width == 1 else probabilities.clamp(1e-7).log()
+            self._add_logits(targets, logits.numpy().ravel())
 
     def _give_up(self, error: UsageError) -> None:
         # Training needs no scores, unless it has a quality limit, which then stops it.
@@ -195,10 +197,9 @@ class ProgressiveValidation:
 
     def _after_forward(self, args: _Args, kwargs: _Kwargs, result: Tensor) -> None:
         batch = self._waiting_batch(args)
-        if batch is None or not self._has_binary_label or self._has_given_up:
+        if batch is None or not self._has_scored_label or self._has_given_up:
             return
-        shape = (len(batch), len(self._schema.labels))
-        if result.shape not in (shape, batch.labels.shape):
+        if not _outputs.fits_labels(self._schema, result, len(batch)):
             return
         first = _outputs.per_label(self._schema, self._as_served(args, kwargs, result))[0]
         try:
@@ -206,7 +207,7 @@ class ProgressiveValidation:
         except UsageError as error:
             self._give_up(error)
             return
-        values = first.tensor.detach().reshape(shape)[:, 0]
+        values = first.columns().detach().flatten()
         if self._kind == "logits":
             self.score(batch, values)
         elif self._kind == "probabilities":

@@ -55,13 +55,20 @@ def describe(
     reading.store()
     predictions = []
     notes = {}
-    for output, (name, label, _, start, width) in spans:
+    for output, (name, label, _, start, width, classes) in spans:
         kind = kinds[name]
         prediction = {"name": name, "output": output, "start": start, "width": width}
-        prediction |= {"sigmoid": kind == "logits", "optional": kind == "vectors"}
-        note = "the sigmoid of the model's result" if kind == "logits" else "the model's result"
+        prediction |= {"sigmoid": kind == "logits" and not classes, "optional": kind == "vectors"}
+        if classes and kind != "values":
+            prediction |= {"softmax": kind == "logits", "classes": list(classes)}
+        note = "the model's result"
+        if kind == "logits":
+            note = f"the {'softmax' if classes else 'sigmoid'} of {note}"
         if kind == "values" and not (label or fixed or _outputs.declared(outputs, name)):
-            note += ", which predicts no label; pass outputs='logits' to apply the sigmoid"
+            fix = "pass outputs='logits' to apply the sigmoid"
+            if schema and width > 1 and width in schema.output_widths:
+                fix = "return the logits of classes under their label's name to apply the softmax"
+            note += f", which predicts no label; {fix}"
         if rate and label:
             prediction["negative_sampling_rate"] = rate
             note += f", corrected for a negative sampling rate of {rate}"
@@ -93,16 +100,17 @@ def _check_kinds(
 
 def _spans(schema: Schema | None, tensors: Mapping[str, Tensor]) -> list[tuple[str, Result]]:
     """Returns each result with the output of the graph that has it."""
-    labels = schema.labels if schema else ()
+    widths = dict(zip(schema.labels, schema.output_widths, strict=True)) if schema else {}
     spans = []
     for output, tensor in tensors.items():
         width = tensor[0].numel()
-        if schema and len(tensors) == 1 and width == len(labels):
+        if schema and len(tensors) == 1 and width == sum(widths.values()):
             return [(output, result) for result in _outputs.per_label(schema, tensor)]
         key = output.removeprefix("output.")
         name = output if key.isdigit() else key
-        label = name if name in labels and width == 1 else None
-        spans.append((output, Result(name, label, tensor, 0, width)))
+        label = name if widths.get(name) == width else None
+        classes = schema.classes.get(name, ()) if schema and label else ()
+        spans.append((output, Result(name, label, tensor, 0, width, classes)))
     return spans
 
 

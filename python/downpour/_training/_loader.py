@@ -46,7 +46,7 @@ class Validation:
         every: The interval, such as "1epoch", "2000steps" or "10m".
         monitor: The metric that decides which model is best. Add ":max" or ":min" to a name that
             `Job.evaluate` does not report. Default: "auc", or "rmse" for a regression, or "ndcg@10"
-            for a retrieval model.
+            for a retrieval model. A name such as "ndcg@5" or "recall@50" also selects the cutoff.
         min_delta: The margin by which a score must beat the best one.
         patience: Stops training after this many validations without improvement. Implies
             `keep_best`.
@@ -377,19 +377,23 @@ class Loader:
     def score(self, batch: Batch, logits: torch.Tensor) -> None:
         """Passes the model's logits for a batch of a `Stream` to its progressive validation.
 
-        The loader takes them from the model's result by itself if that has the shape of
-        `batch.labels`. For any other model, call this before `optimizer.step()`. It does nothing
-        if the data is not a stream.
+        The loader takes them from the model's result by itself if that has a column for each label
+        or class. For any other model, call this before `optimizer.step()`. It does nothing if the
+        data is not a stream.
 
         Args:
             batch: A batch of the current iteration.
-            logits: The predictions of the schema's first label, with shape `[batch]`.
+            logits: The predictions of the schema's first label, with shape `[batch]`, or
+                `[batch, classes]` if it is multiclass.
 
         Raises:
-            ValueError: `logits` does not have one value per sample.
+            ValueError: `logits` has another shape.
         """
-        if _check.instance("logits", logits, torch.Tensor).numel() != len(batch):
-            raise ValueError(f"logits must have shape [{len(batch)}], got {list(logits.shape)}")
+        _check.instance("logits", logits, torch.Tensor)
+        width = next(iter(self.schema.output_widths), 1)
+        shape = [len(batch)] if width == 1 else [len(batch), width]
+        if (list(logits.shape) if width > 1 else [logits.numel()]) != shape:
+            raise ValueError(f"logits must have shape {shape}, got {list(logits.shape)}")
         if self._progressive is not None:
             self._progressive.stop_watching()
             self._progressive.score(batch, logits)

@@ -11,7 +11,7 @@ from downpour._base._device import Floats
 from downpour._native import PADDING, Columns
 from downpour.data._batch import Batch
 from downpour.data._keys import Keys
-from downpour.data._schema import Parallel, Schema
+from downpour.data._schema import Parallel, Schema, require_choices
 
 Indices = NDArray[np.int64]
 Mask = NDArray[np.bool_]
@@ -219,6 +219,7 @@ def _padding(column: Parallel) -> float:
 
 def chosen_rows(batch: Batch) -> Mask:
     """Marks the samples whose first label and weight are above 0, as far as they have them."""
+    require_choices(batch.spec)
     labels = next(iter(batch.host_labels.values()), np.ones(len(batch)))
     is_chosen: Mask = labels > 0
     if batch.weights is not None:

@@ -10,6 +10,7 @@ from downpour import _native
 from downpour._base import _check
 from downpour.data._source import Data, Source
 from downpour.data._storage import Storage
+from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
 
@@ -50,6 +51,7 @@ class Parallel(NamedTuple):
 
 class LabelSpec(TypedDict, total=False):
     column: str
+    classes: list[str]
     loss_weight: float
     positive_weight: float
     negative_weight: float
@@ -89,7 +91,11 @@ class Schema:
         passthrough: The type of each passthrough column, "text" or "bytes", by its name.
         parallel: The times, numbers and labels that accompany the items of a history.
         labels: The names of the labels.
-        objectives: "binary" or "regression", for each label whose settings decide that.
+        objectives: "binary", "regression" or "multiclass", for each label whose settings decide
+            that.
+        classes: The classes of each multiclass label, as strings. `Batch.labels` has their indices.
+        output_widths: The number of columns that a model returns for each label: one, or one for
+            each class.
         storage: The `Storage` of each table for which the schema has settings, by name.
 
     Raises:
@@ -130,6 +136,8 @@ class Schema:
         self.parallel = tuple(map(Parallel._make, source.parallel()))
         self.labels = tuple(source.labels())
         self.objectives = source.objectives()
+        self.classes = {label: tuple(names) for label, names in source.classes().items()}
+        self.output_widths = tuple(len(self.classes.get(label, ())) or 1 for label in self.labels)
 
     @classmethod
     def infer(
@@ -206,6 +214,16 @@ class Schema:
     def __repr__(self) -> str:
         counts = f"{len(self.features)} features, {len(self.numbers)} numbers"
         return f"<downpour.Schema: {counts}, labels {list(self.labels)}>"
+
+
+def require_choices(spec: Spec) -> None:
+    """Checks that the first label, if there is one, can say whether a user chose an item."""
+    for label in spec.get("label", [])[:1]:
+        if "classes" in label:
+            raise UsageError(
+                "a retrieval model needs to know which items were chosen, but label "
+                f"{label['column']!r} has `classes`; list those of a choice in `positive` instead"
+            )
 
 
 def sampling_rate(spec: Spec) -> float | None:

@@ -8,7 +8,7 @@ from typing import Literal
 
 from downpour import _native
 from downpour._base import _check
-from downpour.data._schema import Schema, SchemaSource
+from downpour.data._schema import Schema, SchemaSource, require_choices
 
 Kind = Literal["logits", "probabilities", "values"]
 #: The argument that says what all of a model's results are, or what each is.
@@ -35,7 +35,7 @@ class Signature:
     Attributes:
         outputs: The model's results, by name. Each has a `kind` ("logits", "probabilities",
             "values" or "vectors"), the `label` that it predicts, and whether it was `inferred`.
-        objectives: Whether each label is "binary" or a "regression".
+        objectives: Whether each label is "binary", a "regression" or "multiclass".
         sides: Which vector of a retrieval model depends on each column: "user", "item" or "both".
         ids: The column that identifies a "user", and the one that identifies an "item".
 
@@ -58,11 +58,11 @@ class Signature:
     def ranker(
         schema: SchemaSource, outputs: Literal["logits", "probabilities"] = "logits"
     ) -> "Signature":
-        """Describes a model with one result per label.
+        """Describes a model with one result per label, or per class of a multiclass label.
 
         Args:
             schema: A `Schema`, or its path or dictionary.
-            outputs: What the results for binary labels are. Those of a regression are values.
+            outputs: What the results are. Those of a regression are always values.
         """
         _check.choice("outputs", outputs, ("logits", "probabilities"))
         schema = Schema(schema)
@@ -83,8 +83,10 @@ class Signature:
 
         Raises:
             ValueError: `item` has an unknown name, or does not start with a feature.
+            UsageError: The first label is multiclass.
         """
         schema = Schema(schema)
+        require_choices(schema.spec)
         item = [item] if isinstance(item, str) else list(item)
         features = [feature.name for feature in schema.features]
         inputs = {*features, *schema.numbers}

@@ -6,11 +6,11 @@ from torch import Tensor, nn
 from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
     SchemaSource,
-    label_count,
     like_labels,
     mlp,
     normalizes,
     numbers,
+    output_widths,
     pooled_tables,
 )
 
@@ -32,7 +32,8 @@ class DCNv2(nn.Module):
             Default: true, unless a label is a regression.
 
     Shape:
-        - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
+        - Output: `[batch]` for one label, and otherwise `[batch, labels]`. A multiclass label has
+          a column for each class.
 
     Raises:
         ValueError: The schema has no label or no feature.
@@ -67,7 +68,9 @@ class DCNv2(nn.Module):
         )
         self.deep = mlp(width, hidden, dropout=dropout, batch_norm=normalizes(schema, batch_norm))
         deep_width = hidden[-1] if hidden else width
-        self.top = nn.Linear(deep_width if stacked else width + deep_width, label_count(schema))
+        self.top = nn.Linear(
+            deep_width if stacked else width + deep_width, sum(output_widths(schema))
+        )
 
     def forward(self, batch: Batch) -> Tensor:
         rows = self.tables(batch.sparse).values()

@@ -7,6 +7,7 @@ from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
     SchemaSource,
     common_dim,
+    like_labels,
     mlp,
     normalizes,
     numbers,
@@ -20,6 +21,9 @@ class DeepFM(nn.Module):
     A table's row has `1 + dim` floats: the linear weight of the key, and then its embedding.
     Numbers enter the linear term and the MLP.
 
+    For a multiclass label, a row has one linear weight for each class, and each class weighs the
+    dimensions of the pairwise products in its own way.
+
     Source: Guo et al., "DeepFM: A Factorization-Machine based Neural Network for CTR Prediction",
     IJCAI 2017.
 
@@ -32,7 +36,7 @@ class DeepFM(nn.Module):
             Default: true, unless a label is a regression.
 
     Shape:
-        - Output: `[batch]`.
+        - Output: `[batch]`, or `[batch, classes]` for a multiclass label.
 
     Raises:
         ValueError: There is not exactly one label, or the widths differ and `dim` is not given.
@@ -62,24 +66,34 @@ class DeepFM(nn.Module):
                 "or use MMoE for several"
             )
         self.dim = common_dim(schema, dim)
-        self.tables = pooled_tables(schema, dim=1 + self.dim)
-        self.number_weights = nn.Parameter(torch.zeros(len(schema.numbers)))
+        [self.outputs] = schema.output_widths
+        self.tables = pooled_tables(schema, dim=self.outputs + self.dim)
+        self.number_weights = nn.Parameter(torch.zeros(len(schema.numbers) * self.outputs))
+        # The softmax would cancel a term that all classes share.
+        self.pair_weights = (
+            nn.Linear(self.dim, self.outputs, bias=False) if schema.classes else None
+        )
         self.deep = mlp(
             len(schema.features) * self.dim + len(schema.numbers),
             hidden,
-            1,
+            self.outputs,
             dropout,
             batch_norm=normalizes(schema, batch_norm),
         )
 
     def forward(self, batch: Batch) -> Tensor:
-        rows: Tensor = self.tables(batch.sparse).values().unflatten(1, (-1, 1 + self.dim))
+        rows: Tensor = (
+            self.tables(batch.sparse).values().unflatten(1, (-1, self.outputs + self.dim))
+        )
         dense = numbers(self.schema, batch).to(rows.dtype)
-        linear = rows[..., 0].sum(1)
+        linear = rows[..., : self.outputs].sum(1)  # [batch, outputs]
         if self.schema.numbers:
-            linear = linear + (dense * self.number_weights).sum(1)
-        vectors = rows[..., 1:]  # [batch, features, dim]
+            linear = linear + (dense.unsqueeze(1) * self.number_weights.view(self.outputs, -1)).sum(
+                2
+            )
+        vectors = rows[..., self.outputs :]  # [batch, features, dim]
         # This is the sum of the dot products of all pairs, in linear time.
-        pairs = 0.5 * (vectors.sum(1).square().sum(1) - vectors.square().sum((1, 2)))
+        pairs = 0.5 * (vectors.sum(1).square() - vectors.square().sum(1))  # [batch, dim]
+        pairs = pairs.sum(1, True) if self.pair_weights is None else self.pair_weights(pairs)
         deep: Tensor = self.deep(torch.cat([vectors.flatten(1), dense], 1))
-        return linear + pairs + deep.squeeze(1)
+        return like_labels(linear + pairs + deep)

@@ -7,10 +7,10 @@ from torch import Tensor, nn
 from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
     SchemaSource,
-    label_count,
     like_labels,
     mlp,
     numbers,
+    output_widths,
     pooled_tables,
 )
 from downpour.nn import Embedding
@@ -76,7 +76,8 @@ class DIN(nn.Module):
         dropout: The probability of dropping a hidden unit of the MLP.
 
     Shape:
-        - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
+        - Output: `[batch]` for one label, and otherwise `[batch, labels]`. A multiclass label has
+          a column for each class.
 
     Raises:
         ValueError: There is no label or no history, or a history's candidate is ambiguous.
@@ -109,7 +110,7 @@ class DIN(nn.Module):
                 self.sequences.append(Embedding(feature.table, feature.dim, storage=storage))
                 self.attention.append(mlp(4 * feature.dim, attention, 1, activation=Dice))
         width = sum(feature.dim for feature in schema.features) + len(schema.numbers)
-        self.top = mlp(width, hidden, label_count(schema), dropout, Dice)
+        self.top = mlp(width, hidden, sum(output_widths(schema)), dropout, Dice)
 
     def forward(self, batch: Batch) -> Tensor:
         pooled = self.tables(batch.sparse)

@@ -7,10 +7,10 @@ from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
     SchemaSource,
     common_dim,
-    label_count,
     like_labels,
     mlp,
     numbers,
+    output_widths,
     pooled_tables,
 )
 
@@ -32,7 +32,8 @@ class DLRM(nn.Module):
         batch_norm: Whether to normalize each hidden layer of the top MLP before its activation.
 
     Shape:
-        - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
+        - Output: `[batch]` for one label, and otherwise `[batch, labels]`. A multiclass label has
+          a column for each class.
 
     Raises:
         ValueError: There is no label or no pair, or the widths differ and `dim` is not given.
@@ -66,7 +67,7 @@ class DLRM(nn.Module):
         rows, columns = torch.triu_indices(count, count, offset=1)
         self.register_buffer("pairs", rows * count + columns, persistent=False)
         width = len(self.pairs) + (self.dim if schema.numbers else 0)
-        self.top = mlp(width, hidden, label_count(schema), dropout, batch_norm=batch_norm)
+        self.top = mlp(width, hidden, sum(output_widths(schema)), dropout, batch_norm=batch_norm)
 
     def forward(self, batch: Batch) -> Tensor:
         rows = self.tables(batch.sparse).values()

@@ -48,14 +48,15 @@ def common_dim(schema: Schema, dim: int | None) -> int:
     return dims[0]
 
 
-def label_count(schema: Schema) -> int:
+def output_widths(schema: Schema) -> tuple[int, ...]:
+    """Returns the number of results for each label: one, or one for each class."""
     if not schema.labels:
         raise ValueError("schema has no label, which a ranking model needs; add a `label`")
-    return len(schema.labels)
+    return schema.output_widths
 
 
 def like_labels(results: Tensor) -> Tensor:
-    """Gives `[batch, labels]` results the shape of `Batch.labels`."""
+    """Gives `[batch, 1]` results the shape of `Batch.labels`."""
     # Unlike PyTorch, ONNX refuses to squeeze a dimension that is longer than 1.
     return results.squeeze(1) if results.shape[1] == 1 else results
 

@@ -6,10 +6,10 @@ from torch import Tensor, nn
 from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
     SchemaSource,
-    label_count,
     like_labels,
     mlp,
     numbers,
+    output_widths,
     pooled_tables,
 )
 
@@ -21,14 +21,15 @@ class MMoE(nn.Module):
     Mixture-of-Experts", KDD 2018.
 
     Args:
-        schema: A `Schema`, or its path or dictionary. It may mix binary labels and regressions.
+        schema: A `Schema`, or its path or dictionary. It may mix labels of all objectives.
         experts: The number of experts.
         hidden: The widths of each expert's layers.
         tower: The widths of each tower's hidden layers.
         dropout: The probability of dropping a hidden unit.
 
     Shape:
-        - Output: `[batch]` for one label, and otherwise `[batch, labels]`.
+        - Output: `[batch]` for one label, and otherwise `[batch, labels]`. A multiclass label has
+          a column for each class.
 
     Raises:
         ValueError: The schema has no label or no feature, or there is no expert layer.
@@ -58,10 +59,10 @@ class MMoE(nn.Module):
         self.signature = Signature.ranker(schema)
         self.tables = pooled_tables(schema)
         width = self.tables.output_dim + len(schema.numbers)
-        tasks = range(label_count(schema))
+        tasks = output_widths(schema)
         self.experts = nn.ModuleList(mlp(width, hidden, dropout=dropout) for _ in range(experts))
         self.gates = nn.ModuleList(nn.Linear(width, experts, bias=False) for _ in tasks)
-        self.towers = nn.ModuleList(mlp(hidden[-1], tower, 1, dropout) for _ in tasks)
+        self.towers = nn.ModuleList(mlp(hidden[-1], tower, size, dropout) for size in tasks)
 
     def forward(self, batch: Batch) -> Tensor:
         rows = self.tables(batch.sparse).values()
