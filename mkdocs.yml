@@ -67,6 +67,7 @@ nav:
   - Training:
       - Train a PyTorch model: guides/python-sdk.md
       - Ready models: guides/models.md
+      - Learn to rank: guides/learning-to-rank.md
       - Early stopping: guides/early-stopping.md
       - Change hyperparameters: guides/hyperparameters.md
       - Resume training: guides/resume.md

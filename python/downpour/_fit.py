@@ -18,7 +18,7 @@ from torch import Tensor
 from downpour._base import _check, _gpu, _torch_private
 from downpour._evaluation import _outputs
 from downpour._export._stored import storing_network
-from downpour._training import _precision, _wrappers
+from downpour._training import _list_losses, _precision, _wrappers
 from downpour._training._compiled import CompiledLoss, CompileSource, Method
 from downpour._training._groups import DenseSource
 from downpour._training._label_check import LabelCheck
@@ -31,7 +31,7 @@ from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
-from downpour.data._schema import Schema, SchemaSource
+from downpour.data._schema import RANKING_OBJECTIVES, VALUE_OBJECTIVES, Schema, SchemaSource
 from downpour.data._signature import Output, Outputs, Signature
 from downpour.data._source import Data
 from downpour.data._stream import Stream, as_stream
@@ -125,7 +125,8 @@ def fit(
     loss = loss or SchemaLoss(module, model, loader.schema, outputs, isinstance(data, Stream))
     with ExitStack() as cleanup:
         if compilation is not None:
-            size = loader.options.train_options.batch_size
+            has_lists = "group" in loader.schema.spec
+            size = None if has_lists else loader.options.train_options.batch_size
             compiled = CompiledLoss(loss, compilation, model, size, device, casting.scaled)
             loss = cleanup.enter_context(closing(compiled))
         check = None
@@ -305,13 +306,13 @@ class SchemaLoss:
         for name in outputs.keys() - set(schema.labels) if isinstance(outputs, Mapping) else ():
             raise ValueError(f"outputs names {name!r}, but the labels are {list(schema.labels)}")
         for name in schema.labels:
-            is_regression = schema.objectives.get(name) == "regression"
+            has_values = schema.objectives.get(name) in VALUE_OBJECTIVES
             if _outputs.declared(outputs, name) == "values" and name in schema.classes:
                 raise ValueError(
                     f"outputs is 'values' for the multiclass label {name!r}; pass 'logits' or "
                     "'probabilities', or pass `loss`"
                 )
-            if _outputs.declared(outputs, name) == "values" and not is_regression:
+            if _outputs.declared(outputs, name) == "values" and not has_values:
                 raise ValueError(
                     f"outputs is 'values' for the binary label {name!r}; set `objective = "
                     '"regression"` in the schema, or pass `loss`'
@@ -336,9 +337,8 @@ class SchemaLoss:
         weights = weights / weights.sum(0).clamp(min=1)
         if batch.loss_weights is not None:
             weights = weights * batch.loss_weights.to(results).unsqueeze(1)
-        labels = labels.nan_to_num()
         losses = [
-            self._losses(index, columns.squeeze(1), labels[:, index])
+            self._losses(index, batch, columns.squeeze(1), labels[:, index])
             for index, columns in enumerate(results.split(list(self._schema.output_widths), 1))
         ]
         return (torch.stack(losses, 1) * weights).sum()
@@ -360,7 +360,7 @@ class SchemaLoss:
         given = {}
         for name in self._schema.labels:
             kind = _outputs.declared(self._outputs, name)
-            if kind and self._schema.objectives.get(name) != "regression":
+            if kind and self._schema.objectives.get(name) not in VALUE_OBJECTIVES:
                 given[name] = Output(kind, name)
         # A stream reads the signature during the forward pass. Otherwise, `decide` checks it first.
         if given and self._is_stream:
@@ -373,10 +373,13 @@ class SchemaLoss:
         reading.store()
         return results
 
-    def _losses(self, index: int, results: Tensor, labels: Tensor) -> Tensor:
+    def _losses(self, index: int, batch: Batch, results: Tensor, labels: Tensor) -> Tensor:
         """Returns the loss of each sample for one label, with its class and loss weights."""
         spec = self._schema.spec["label"][index]
         factor: float = spec.get("loss_weight", 1.0)
+        if (objective := spec.get("objective")) in RANKING_OBJECTIVES:
+            return factor * _list_losses.of_batch(objective, batch, results, labels)
+        labels = labels.nan_to_num()
         if self._kinds[index] == "values":
             return factor * F.mse_loss(results, labels, reduction="none")
         if "classes" in spec:
@@ -396,6 +399,11 @@ class SchemaLoss:
 def _check_labels(schema: Schema, batch: Batch) -> None:
     for name, labels in batch.host_labels.items():
         objective = schema.objectives.get(name)
+        if objective in RANKING_OBJECTIVES and np.any(labels < 0):
+            raise DataError(
+                f"label {name!r} has negative values, but the {objective} loss needs grades of at "
+                "least 0; add a constant, or list a mark of unlabeled rows in `missing`"
+            )
         # The usual batch has only zeros and ones, which takes few operations to see.
         if objective not in (None, "binary") or (labels == labels.astype(bool)).all():
             continue

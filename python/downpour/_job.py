@@ -466,6 +466,8 @@ class Job:
             raise ValueError("a stream can only be trained on; evaluate on finished data")
         if isinstance(data, Stream) and drop_last:
             raise ValueError("drop_last would skip every record of a quiet stream; leave it out")
+        if drop_last and "group" in resolved.spec:
+            raise ValueError("drop_last cannot give batches of whole lists one size; leave it out")
         source = data if isinstance(data, Stream) else resolved.open(data, trains=train)
         options = LoaderOptions(
             train=bool(train),
@@ -573,7 +575,7 @@ class Job:
                 like the training data. By default it is complete. The metrics describe complete
                 data either way, and a warning tells if the labels contradict this argument.
             k: The cutoffs of `recall@K`, `ndcg@K` and `hr@K`. A retrieval model ranks all items, by
-                default at 10. Any other model ranks the rows of each `user` of the schema.
+                default at 10. Any other model ranks the rows of each `group`, or else `user`.
             items: For a retrieval model, the items to rank besides those of `data`: an array of
                 IDs, or data with the item's columns. Default: the job's item set.
             exclude: For a retrieval model, the items that are not ranked for a user: (user, item)

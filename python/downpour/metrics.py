@@ -251,7 +251,7 @@ def _at_k(metric: str, scores: ArrayLike, labels: ArrayLike, k: int, users: Ids 
 
 
 def rank_by_user(
-    scores: ArrayLike, labels: ArrayLike, users: Ids, cutoffs: Sequence[int]
+    scores: ArrayLike, labels: ArrayLike, users: Ids, cutoffs: Sequence[int], unit: str = "users"
 ) -> "_Ranked":
     # `Job.evaluate` shares this. A docstring would put it into the API reference.
     scores = _column("scores", scores)
@@ -266,7 +266,7 @@ def rank_by_user(
     ranking = _native.Ranking(cutoffs)
     for rows in np.split(order, np.flatnonzero(np.diff(users[order])) + 1):
         ranking.add(scores[rows], labels[rows])
-    return ranking_report(ranking, "users")
+    return ranking_report(ranking, unit)
 
 
 class _Coverage(TypedDict, total=False):

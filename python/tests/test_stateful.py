@@ -264,16 +264,22 @@ class Lifecycle(RuleBasedStateMachine):
         # Otherwise the cluster saves the finished run by itself, some time after its workers leave.
         self.record("own", self.job.save())
 
-    @rule(fault=st.sampled_from(["evict", "restore", "lose a server"]), size=st.integers(2, 7))
-    def change_the_batch_size_after_a_fault(self, fault, size):
-        data = {"key": list(KEYS)}
+    @rule(
+        fault=st.sampled_from(["evict", "restore", "lose a server"]),
+        size=st.integers(2, 7),
+        has_lists=st.booleans(),
+    )
+    def change_the_batch_size_after_a_fault(self, fault, size, has_lists=False):
+        data = {"key": list(KEYS), "pair": [(key - KEYS[0]) // 2 for key in KEYS]}
+        schema = SCHEMA | {"group": "pair"} if has_lists else SCHEMA
         options = {"seed": next(self.numbers), "pipeline_depth": 1}
         self.join()
-        with doomed(self.job.loader(data, SCHEMA, 5, **options)) as batches:
+        with doomed(self.job.loader(data, schema, 5, **options)) as batches:
             self.counter.push(next(batches)["key"])
             self.fail(fault)
         self.join()
-        for batch in self.job.loader(data, SCHEMA, size, **options):
+        for batch in self.job.loader(data, schema, size, **options):
+            assert not has_lists or batch.groups[::2].equal(batch.groups[1::2])
             self.counter.push(batch["key"])
         self.count(KEYS)
         self.forget_checkpoints_of_this_life()

@@ -20,6 +20,7 @@ from downpour._training._loader import Loader, ScoredLoader, Sharing, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._worker import Worker
 from downpour.data._batch import Batch
+from downpour.data._schema import RANKING_OBJECTIVES
 from downpour.data._signature import Outputs
 from downpour.data._source import Data, Source
 from downpour.errors import UsageError
@@ -88,6 +89,8 @@ def evaluate(
     """
     model = worker.require_model()
     options = replace(plain.options, device=model.device, has_metrics=True, sampled=sampled)
+    if k is None and any(own in RANKING_OBJECTIVES for own in plain.schema.objectives.values()):
+        k = _CUTOFF_DEFAULT
     # Rankings need all rows of a user. Rank 0 of a process group validates alone.
     is_divisible = k is None and model.shares_dense
 
@@ -225,8 +228,12 @@ class _LabelScores:
             raise UsageError(self._doubt)
 
     def _keep_for_ranking(self, batch: Batch, results: list[_outputs.Result]) -> None:
-        if batch.users is None:
-            raise UsageError("a metric at k ranks the rows of each user; set `user` in the schema")
+        users = batch.users if batch.groups is None else batch.groups
+        if users is None:
+            raise UsageError(
+                "a metric at k ranks the rows of each user or list; set `user` or `group` in the "
+                "schema"
+            )
         if self._loader.options.sampled:
             raise UsageError("k cannot rank the negatives that sampling removed; use complete data")
         if all(result.classes for result in results):
@@ -234,13 +241,12 @@ class _LabelScores:
                 "a metric at k needs one score per row, but a multiclass label has several; make "
                 "the label binary or a regression, or use `downpour.metrics` on your own scores"
             )
-        users = batch.users.cpu()
         labels = batch.labels.cpu().reshape(len(batch), -1)
         if batch.weights is not None:
             labels = labels.where(batch.weights.cpu().unsqueeze(1) > 0, torch.nan)
         for result, grades in zip(results, labels.T, strict=True):
             if not result.classes:
-                rows = (result.values().clone(), grades, users)
+                rows = (result.values().clone(), grades, users.cpu())
                 self._ranked.setdefault(result.name, []).append(rows)
 
     def report(self) -> dict[str, Any]:
@@ -253,7 +259,8 @@ class _LabelScores:
             self._reading.store()
         for label, batches in self._ranked.items():
             scores, grades, users = map(torch.cat, zip(*batches, strict=True))
-            ranked = metrics.rank_by_user(scores, grades, users, self._cutoffs)
+            unit = "lists" if "group" in self._schema.spec else "users"
+            ranked = metrics.rank_by_user(scores, grades, users, self._cutoffs, unit)
             sections = [report["labels"][label]] if "labels" in report else []
             if label == self._schema.labels[0]:
                 sections.append(report)

@@ -17,7 +17,7 @@ from downpour._base import _check
 from downpour._evaluation import _probe
 from downpour.data import _signature
 from downpour.data._batch import Batch
-from downpour.data._schema import Schema
+from downpour.data._schema import RANKING_OBJECTIVES, VALUE_OBJECTIVES, Schema
 from downpour.data._signature import Kind, Output, Outputs, Signature
 from downpour.errors import UsageError
 
@@ -139,6 +139,15 @@ class Reading:
         objectives = [self._objective(result.label, batch, for_loss) for result in results]
         for result, objective in zip(results, objectives, strict=True):
             given = declared(self._given, result.name)
+            if objective in RANKING_OBJECTIVES:
+                # One word is about the other labels, if there are any.
+                is_meant = isinstance(self._given, Mapping) or len(results) == 1
+                if is_meant and given not in (None, "values"):
+                    raise ValueError(
+                        f"outputs is {given!r}, but the results for the {objective} label "
+                        f"{result.label!r} only order the rows of a list; leave it out"
+                    )
+                given = "values"
             if objective == "regression" and (for_loss or isinstance(self._given, str)):
                 # One word is about the other labels. If there are none, it is about soft labels.
                 has_others = "binary" in objectives or "multiclass" in objectives
@@ -214,7 +223,7 @@ class Reading:
             if output is adopted.get(name) and stored is not None and stored.kind == output.kind:
                 continue
             # For anything but a regression, "values" only asks one call for the raw results.
-            is_fact = output.kind != "values" or objectives.get(name) == "regression"
+            is_fact = output.kind != "values" or objectives.get(name) in VALUE_OBJECTIVES
             if self._is_own and is_fact and output != stored:
                 new[name] = output
         if new:
@@ -244,7 +253,8 @@ class Reading:
             return self._in_schema().get(label, "binary")
         labels = self._labels(label, batch)
         stored = self._stored.outputs.get(label)
-        if labels is None or (stored is not None and not stored.inferred):
+        is_ranked = self._stored.objectives.get(label) in RANKING_OBJECTIVES
+        if labels is None or is_ranked or (stored is not None and not stored.inferred):
             return self._stored.objectives.get(label)
         # The job knows only data that its loaders have read, and only the start of a stream.
         if set(labels.nan_to_num().unique().tolist()) - {0, 1}:

@@ -18,7 +18,7 @@ from downpour._training._session import Loop
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._inputs import chosen_rows
-from downpour.data._schema import Schema
+from downpour.data._schema import VALUE_OBJECTIVES, Schema
 from downpour.errors import ClosedError, UsageError
 from downpour.nn._rows import EmbeddingModule
 
@@ -50,7 +50,7 @@ class ProgressiveValidation:
         #: The first label and the weights of each batch that has no scores yet, by its number.
         self._waiting: dict[int | None, tuple[Floats, Floats]] = {}
         self._has_scored_label = any(
-            schema.objectives.get(label) != "regression" for label in schema.labels[:1]
+            schema.objectives.get(label) not in VALUE_OBJECTIVES for label in schema.labels[:1]
         )
         #: The item vectors of a retriever's latest samples.
         self._rivals: Tensor | None = None

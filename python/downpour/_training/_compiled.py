@@ -78,7 +78,7 @@ class CompiledLoss:
     """Returns what `loss_of` does. If the model allows no single graph, it warns and calls that.
 
     Args:
-        size: The size of a full batch. Others do not use the graph.
+        size: The size of a full batch. Others do not use the graph. `None` for batches of lists.
         scaled: Multiplies a loss by the loss scale.
     """
 
@@ -87,7 +87,7 @@ class CompiledLoss:
         loss_of: _Loss,
         method: Method,
         model: AttachedModel,
-        size: int,
+        size: int | None,
         device: torch.device,
         scaled: Callable[[Tensor], Tensor],
     ) -> None:
@@ -114,6 +114,8 @@ class CompiledLoss:
         self._settings: ExitStack | None = None
         if model.group is not None:
             self._give_up("a process group communicates during its passes")
+        elif size is None:
+            self._give_up("batches of whole lists differ in size")
         elif method.backend is None and not self._captures:
             self._give_up(f"the model is on {device}", "move it to a GPU, or pass compile=True")
 

@@ -14,6 +14,11 @@ from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
 
+#: The objectives that compare the rows of a list.
+RANKING_OBJECTIVES = ("pairwise", "listwise")
+#: The objectives for which a model's results are values, and neither logits nor probabilities.
+VALUE_OBJECTIVES = ("regression", *RANKING_OBJECTIVES)
+
 
 class Feature(NamedTuple):
     """A sparse feature of a schema."""
@@ -52,6 +57,7 @@ class Parallel(NamedTuple):
 class LabelSpec(TypedDict, total=False):
     column: str
     classes: list[str]
+    objective: str
     loss_weight: float
     positive_weight: float
     negative_weight: float

@@ -8,7 +8,7 @@ from typing import Literal
 
 from downpour import _native
 from downpour._base import _check
-from downpour.data._schema import Schema, SchemaSource, require_choices
+from downpour.data._schema import VALUE_OBJECTIVES, Schema, SchemaSource, require_choices
 
 Kind = Literal["logits", "probabilities", "values"]
 #: The argument that says what all of a model's results are, or what each is.
@@ -35,7 +35,8 @@ class Signature:
     Attributes:
         outputs: The model's results, by name. Each has a `kind` ("logits", "probabilities",
             "values" or "vectors"), the `label` that it predicts, and whether it was `inferred`.
-        objectives: Whether each label is "binary", a "regression" or "multiclass".
+        objectives: Whether each label is "binary", a "regression" or "multiclass", or is ranked
+            "pairwise" or "listwise".
         sides: Which vector of a retrieval model depends on each column: "user", "item" or "both".
         ids: The column that identifies a "user", and the one that identifies an "item".
 
@@ -62,14 +63,14 @@ class Signature:
 
         Args:
             schema: A `Schema`, or its path or dictionary.
-            outputs: What the results are. Those of a regression are always values.
+            outputs: What the results are. Those of a regression or a ranking are always values.
         """
         _check.choice("outputs", outputs, ("logits", "probabilities"))
         schema = Schema(schema)
         results = {}
         for label in schema.labels:
-            is_regression = schema.objectives.get(label) == "regression"
-            results[label] = Output("values" if is_regression else outputs, label)
+            has_values = schema.objectives.get(label) in VALUE_OBJECTIVES
+            results[label] = Output("values" if has_values else outputs, label)
         return Signature(results)
 
     @staticmethod

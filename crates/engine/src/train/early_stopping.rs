@@ -134,7 +134,10 @@ impl Monitor {
         let is_binary =
             |scores: &Value| scores["auc"].is_number() || scores["accuracy"].is_number();
         let ndcg = names(metrics, |_| true).into_iter().find(|name| name.starts_with("ndcg@"));
+        // A first label with a pairwise or listwise objective has no error to measure.
+        let is_ranked = metrics.get("ndcg@10").is_some() && metrics["rmse"].is_null();
         let (metric, maximize) = match () {
+            () if is_ranked => ("ndcg@10", true),
             () if labels.clone().any(is_binary) => ("mean.auc", true),
             () if labels.count() > 0 => ("mean.rmse", false),
             () if metrics.get("ndcg@10").is_some() => ("ndcg@10", true),

@@ -1,0 +1,384 @@
+"""A schema's `group` keeps the rows of a list together, and `job.fit` has losses for lists."""
+
+import gzip
+import itertools
+import json
+import subprocess
+import sys
+import uuid
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+import torch.nn.functional as F
+from clusters import JOB, Cluster, Counter, wait_until
+
+import downpour
+from downpour._training import _dispatch, _list_losses
+
+SCHEMA = {
+    "dim": 2,
+    "group": "request",
+    "key": [{"column": "key", "table": "t", "raw": True}],
+    "label": [{"column": "click"}],
+}
+
+
+def requests(count, longest=30):
+    """Returns lists of random lengths. The key of a row is its number, from 1."""
+    request = np.arange(count).repeat(np.random.default_rng(0).integers(1, longest + 1, count))
+    key = np.arange(1, len(request) + 1)
+    return pd.DataFrame({"request": request, "key": key, "click": key % 2})
+
+
+def lists_in(batches, size):
+    """Returns the keys of each list, in the order of the batches."""
+    found = []
+    for batch in batches:
+        assert len(batch) <= size
+        lengths = batch.groups.unique_consecutive(return_counts=True)[1]
+        found += [keys.tolist() for keys in batch["key"].split(lengths.tolist())]
+    return found
+
+
+def lists_of(log):
+    return log.groupby("request", sort=False).key.agg(list).tolist()
+
+
+def read(job, data, schema=SCHEMA, size=256, **options):
+    return lists_in(job.loader(data, schema, size, **options), size)
+
+
+@pytest.fixture
+def counter(job):
+    return Counter(job)
+
+
+def write(log, path):
+    if path.suffix == ".parquet":
+        log.to_parquet(path, row_group_size=700)
+    elif path.suffix == ".jsonl":
+        log.to_json(path, orient="records", lines=True)
+    elif path.suffix == ".gz":
+        path.write_bytes(gzip.compress(log.to_csv(index=False).encode()))
+    else:
+        log.to_csv(path, index=False)
+    return path
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "csv", "jsonl", "csv.gz"])
+def test_lists_stay_whole_across_splits_and_files(job, counter, tmp_path, suffix):
+    log = requests(1200)
+    assert log.request[9000] == log.request[8999], "a list must span the files"
+    write(log[:9000], tmp_path / f"a.{suffix}")
+    write(log[9000:], tmp_path / f"b.{suffix}")
+    shuffled = read(job, tmp_path)
+    assert shuffled != lists_of(log)
+    assert sorted(shuffled) == lists_of(log)
+    assert read(job, tmp_path, train=False) == lists_of(log)
+
+
+def test_batches_of_a_frame_are_nearly_full(job, counter):
+    sizes = [len(batch) for batch in job.loader(requests(1200), SCHEMA, 256)]
+    assert sum(size <= 256 - 30 for size in sizes) <= 1
+
+
+def test_a_list_may_be_longer_than_a_split(tmp_path):
+    log = requests(40, longest=200)
+    log.to_parquet(tmp_path / "log.parquet", row_group_size=7)
+    for shuffle in (False, True):
+        dataset = downpour.Dataset(tmp_path, SCHEMA, 200, shuffle=shuffle)
+        assert sorted(lists_in(dataset, 200)) == lists_of(log)
+
+
+def test_the_shares_of_a_dataset_have_whole_lists(tmp_path, monkeypatch):
+    log = requests(400)
+    path = write(log, tmp_path / "log.parquet")
+    monkeypatch.setenv("DOWNPOUR_WORKERS", "3")
+    found = []
+    for index in range(3):
+        monkeypatch.setenv("DOWNPOUR_WORKER", str(index))
+        found += lists_in(downpour.Dataset(path, SCHEMA, 64, shuffle=True), 64)
+    assert sorted(found) == lists_of(log)
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_rows_that_a_filter_removes_divide_no_list(job, counter, tmp_path, is_stream):
+    log = requests(1200)
+    is_other = (log.key % 3 == 0) | log.request.between(200, 500)
+    write(log.assign(request=log.request.mask(is_other, -1)), tmp_path / "log.parquet")
+    data = downpour.Stream(tmp_path, follow=False) if is_stream else tmp_path
+    assert sorted(read(job, data, SCHEMA | {"where": "request >= 0"})) == lists_of(log[~is_other])
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_bad_record_takes_its_list_with_it(job, counter, tmp_path, caplog, is_stream):
+    log = pd.DataFrame({"request": np.arange(20_000) // 10, "key": np.arange(1, 20_001)})
+    lines = [f"{request},{key},{key % 2}\n" for request, key in log.to_numpy()]
+    lines[1005] = "100,1006,maybe\n"
+    lines[2000] = "200,2001,maybe\n"
+    lines[3005] = "300,3006\n"
+    # These records may belong to either of two lists.
+    lines[4000] = ",4001,1\n"
+    lines[5009] = "500\n"
+    lines[-1] = "1999\n"
+    # The first record of the second split is malformed too.
+    text = "request,key,click\n" + "".join(lines)
+    second = text.count("\n", 0, len(text) // -(-len(text) // 2**16) - 1)
+    lines[second] = lines[second].replace(",", ";")
+    (tmp_path / "log.csv").write_text("request,key,click\n" + "".join(lines))
+    neighbors = log.request[second - 1 : second + 2]
+    bad = {100, 200, 300, 399, 400, 500, 501, 1999, *neighbors}
+
+    data = downpour.Stream(tmp_path, follow=False) if is_stream else tmp_path
+    assert sorted(read(job, data)) == lists_of(log[~log.request.isin(bad)])
+    assert "The rest of its list is skipped too" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["training", "evaluation", "stream"])
+def test_scattered_and_long_lists_are_reported(cluster, tmp_path, kind):
+    log = requests(100)
+    for name, frame, size, message in [
+        ("scattered", log.sample(frac=1, random_state=0), 256, "list is scattered"),
+        ("long", log, 16, "more than 16 rows, so no batch can hold it; raise the batch size"),
+    ]:
+        (tmp_path / name).mkdir()
+        path = write(frame, tmp_path / name / "log.parquet")
+        data = downpour.Stream(path.parent, follow=False) if kind == "stream" else path
+        with cluster.job(f"{name}-{kind}", shards=1) as own:
+            Counter(own)
+            with pytest.raises(downpour.DataError, match=message):
+                read(own, data, size=size, train=kind != "evaluation")
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "csv"])
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_resumed_run_goes_on_between_two_lists(job, counter, tmp_path, is_stream, suffix):
+    log = requests(1500)
+    write(log, tmp_path / f"log.{suffix}")
+    data = downpour.Stream(tmp_path, follow=False) if is_stream else tmp_path
+    found = []
+    for size, steps in [(256, 3), (100, 5), (256, None)]:
+        with closing(iter(job.loader(data, SCHEMA, size))) as batches:
+            for batch in itertools.islice(batches, steps):
+                counter.push(batch["key"])
+                found += lists_in([batch], size)
+    assert sorted(found) == lists_of(log)
+
+
+def test_the_tasks_of_a_topic_end_between_lists(job, counter, broker):
+    log = requests(1500)
+    name = uuid.uuid4().hex
+    stream = downpour.Stream(broker.create_topic(name, 2), follow=False)
+    producer = broker.producer({})
+    for row in log.to_dict("records"):
+        producer.produce(name, json.dumps(row), partition=row["request"] % 2)
+    assert producer.flush(120) == 0
+    assert sorted(read(job, stream)) == lists_of(log)
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_failing_record_takes_its_list_with_it(job, tmp_path, is_stream):
+    log = pd.DataFrame({"request": np.arange(400) // 20, "key": np.arange(1, 401)})
+    write(log.assign(click=log.key % 2), tmp_path / "log.parquet")
+    data = downpour.Stream(tmp_path, follow=False) if is_stream else tmp_path
+    model = Counter(job)
+
+    def loss(batch):
+        assert {len(keys) for keys in lists_in([batch], 100)} == {20}
+        if 150 in batch["key"]:
+            raise ZeroDivisionError
+        return model.unused.sum() - model.table(batch["key"]).sum() * 100 / len(batch)
+
+    for _ in range(5):
+        try:
+            job.fit(model, data, SCHEMA, loss=loss, batch_size=100)
+            break
+        except ZeroDivisionError:
+            continue
+    keys, rows = job.table("t").to_numpy()
+    assert sorted(keys[rows[:, 0] != 0]) == log.key[log.request != 7].tolist()
+    assert rows[rows[:, 0] != 0] == pytest.approx(1, abs=0.01)
+
+
+def test_the_ranks_of_a_process_group_get_whole_lists():
+    groups = np.arange(5).repeat([4, 1, 9, 3, 3])
+    assert _dispatch._between_lists([0, 7, 14, 20], groups, 1) == [0, 5, 14, 20]
+    assert _dispatch._between_lists([0, 3, 5], groups[:5], 2) == [0, 5]
+
+
+def test_invalid_settings_are_refused(job, counter):
+    label = {"column": "click", "objective": "listwise"}
+    with pytest.raises(downpour.UsageError, match='`group = "request"`'):
+        downpour.Schema({"label": [label]})
+    with pytest.raises(downpour.UsageError, match="learns an order and no probabilities"):
+        downpour.Schema(SCHEMA | {"label": [label | {"negative_sampling_rate": 0.5}]})
+    with pytest.raises(ValueError, match="drop_last"):
+        job.loader(requests(10), SCHEMA, drop_last=True)
+
+
+def work(address, data, worker):
+    """Trains as one of the workers of the next test, and fails on a list that is not whole."""
+    whole = {keys[0]: keys for keys in lists_of(pd.read_parquet(data))}
+    with (
+        downpour.connect(address) as cluster,
+        cluster.job(JOB, shards=2, worker=int(worker)) as job,
+    ):
+        counter = Counter(job)
+        for step, batch in enumerate(job.loader(data, SCHEMA, 64)):
+            assert all(whole[keys[0]] == keys for keys in lists_in([batch], 64))
+            counter.push(batch["key"])
+            if step == 2:
+                # All workers stop within a task, until the test has killed one.
+                Path(data).with_name(f"began-{worker}").touch()
+                wait_until(Path(data).with_name("killed").exists, 300)
+
+
+@pytest.mark.full
+def test_four_workers_and_a_kill_apply_each_list_once(tmp_path):
+    log = requests(1500)
+    path = write(log, tmp_path / "log.parquet")
+    with Cluster(tmp_path, 2, (), ["--session-timeout-ms=5000"]) as cluster, ExitStack() as stack:
+        command = [sys.executable, __file__, cluster.address, str(path)]
+        workers = [subprocess.Popen([*command, str(index)]) for index in range(4)]
+        stack.callback(lambda: [worker.kill() for worker in workers])
+        wait_until(lambda: len(list(tmp_path.glob("began-*"))) == 4, 300)
+        workers[0].kill()
+        (tmp_path / "killed").touch()
+        assert [worker.wait(300) for worker in workers[1:]] == [0, 0, 0]
+        with cluster.connection.open(JOB) as job:
+            keys, rows = job.table("t").to_numpy()
+    assert sorted(keys) == log.key.tolist()
+    assert (rows == 1).all()
+
+
+def plain_loss(objective, scores, grades, weights):
+    """Returns the loss of one list."""
+    if objective == "listwise":
+        shares = grades / grades.sum() if grades.sum() > 0 else grades
+        return -(weights * shares * scores.log_softmax(0)).sum()
+    better, worse = (grades[:, None] > grades).nonzero().T
+    losses = -weights[better] * F.logsigmoid(scores[better] - scores[worse])
+    return losses.sum() / max(len(losses), 1)
+
+
+@pytest.mark.parametrize("objective", ["pairwise", "listwise"])
+def test_losses_equal_those_of_single_lists(objective):
+    torch.manual_seed(0)
+    groups = torch.arange(40).repeat_interleave(torch.randint(1, 7, [40]))
+    scores = (30 * torch.randn(len(groups))).requires_grad_()
+    grades = torch.randint(3, [len(groups)]) / 4
+    weights = torch.rand(len(groups))
+    is_known = (torch.rand(len(groups)) < 0.8) & (groups != 3)
+    loss = _list_losses.row_losses(objective, scores, grades, is_known, groups) @ weights
+    lists = [is_known & (groups == group) for group in range(40)]
+    losses = [plain_loss(objective, scores[own], grades[own], weights[own]) for own in lists]
+    expected = torch.stack(losses).mean()
+    torch.testing.assert_close(loss, expected)
+    torch.testing.assert_close(*(torch.autograd.grad(own, scores) for own in (loss, expected)))
+
+
+def searches(count, seed):
+    """Returns lists of 10 results with grades from 0 to 3, whose level depends on the query."""
+    random = np.random.default_rng(seed)
+    item = random.integers(1, 51, 10 * count)
+    match = random.normal(size=len(item))
+    level = random.normal(size=count).repeat(10)
+    utility = np.sin(item) + match + level + 0.5 * random.normal(size=len(item))
+    request = np.arange(len(item)) // 10
+    grade = np.digitize(utility, [0.5, 1.5, 2.5])
+    return pd.DataFrame({"request": request, "item": item, "match": match, "grade": grade})
+
+
+def search_schema(objective, **settings):
+    inputs = {"key": [{"column": "item", "raw": True}], "number": [{"column": "match"}]}
+    label = {"column": "grade", "objective": objective}
+    return {"dim": 1, "group": "request", "label": [label], **inputs, **settings}
+
+
+class Ranker(torch.nn.Module):
+    def __init__(self, items=None):
+        super().__init__()
+        zeros = downpour.init.Constant(0.0)
+        self.items = downpour.nn.Embedding("item", 1, init=zeros) if items is None else items
+        self.slope = torch.nn.Parameter(torch.zeros(()))
+
+    def score(self, item, match):
+        return self.items(item)[..., 0] + self.slope * match
+
+    def forward(self, batch):
+        return self.score(batch["item"], batch.numbers[:, 0])
+
+
+def matrices(log):
+    columns = (log.item, log.match.astype("float32"), log.grade.astype("float32"))
+    return [torch.tensor(column.to_numpy()).view(-1, 10) for column in columns]
+
+
+@pytest.mark.parametrize("objective", ["pairwise", "listwise"])
+def test_fit_ranks_as_well_as_plain_pytorch(job, tmp_path, caplog, objective):
+    train = searches(1500, 0)
+    test = searches(500, 1)
+    model = Ranker()
+    job.optimizer(model, sparse=downpour.optim.SGD(lr=0.5), dense=downpour.optim.SGD(lr=0.5))
+    job.fit(model, train, search_schema(objective), batch_size=256, epochs=3)
+    report = job.evaluate(test)
+
+    plain = Ranker(torch.nn.Embedding.from_pretrained(torch.zeros(51, 1), freeze=False))
+    optimizer = torch.optim.SGD(plain.parameters(), lr=0.5)
+    item, match, grade = matrices(train)
+    for _ in range(3):
+        for lists in torch.randperm(1500, generator=torch.Generator().manual_seed(0)).split(25):
+            pairs = zip(plain.score(item[lists], match[lists]), grade[lists], strict=True)
+            losses = [plain_loss(objective, *pair, torch.ones(10)) for pair in pairs]
+            optimizer.zero_grad()
+            torch.stack(losses).mean().backward()
+            optimizer.step()
+    item, match, grade = matrices(test)
+    expected = downpour.metrics.ndcg(plain.score(item, match).detach(), grade)
+    print(objective, report["ndcg@10"], expected, downpour.metrics.ndcg(match, grade))
+    assert report["ndcg@10"] == pytest.approx(expected, abs=0.01)
+    assert expected > downpour.metrics.ndcg(match, grade) + 0.02
+    assert (report["rmse"], report["logloss"]) == (None, None)
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
+
+    job.export(tmp_path / "model")
+    served = downpour.load(tmp_path / "model").predict(test[["item", "match"]])["grade"]
+    with torch.no_grad():
+        scores = model.score(item, match).flatten()
+    assert np.asarray(served) == pytest.approx(scores.numpy(), abs=1e-4)
+
+
+def test_a_ready_model_stops_on_the_ndcg_of_lists(job):
+    schema = search_schema("listwise", weight="weight", dim=4)
+    train = searches(300, 0).assign(weight=lambda log: log.request % 3)
+    validation = searches(100, 1).assign(weight=1)
+    model = downpour.models.DCNv2(schema)
+    history = job.fit(model, train, validation=validation, epochs=2, batch_size=128)
+    assert history["best"]["metric"] == "ndcg@10"
+    assert job.signature.outputs["grade"].kind == "values"
+    with pytest.raises(ValueError, match="only order"):
+        job.evaluate(validation, outputs={"grade": "logits"})
+
+
+def test_clicks_of_lists_have_an_auc_and_no_calibration(job):
+    log = searches(200, 0)
+    log["grade"] = (log.grade > 0).astype(int)
+    with pytest.warns(RuntimeWarning, match="batches of whole lists differ in size"):
+        job.fit(Ranker(), log, search_schema("pairwise"), batch_size=128, compile="eager")
+    report = job.evaluate(log)
+    assert report["auc"] > 0.6
+    assert report["calibration"] is None
+
+
+def test_a_negative_grade_is_an_error(job):
+    log = searches(20, 0).assign(grade=lambda log: log.grade - 1)
+    with pytest.raises(downpour.DataError, match="negative"):
+        job.fit(Ranker(), log, search_schema("listwise"))
+
+
+if __name__ == "__main__":
+    work(*sys.argv[1:])
