@@ -22,10 +22,11 @@ from downpour._training import _list_losses, _precision, _wrappers
 from downpour._training._compiled import CompiledLoss, CompileSource, Method
 from downpour._training._groups import DenseSource
 from downpour._training._label_check import LabelCheck
-from downpour._training._loader import Loader, RejectedKeys, Validation
+from downpour._training._loader import Loader, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._optimizer import Optimizer
 from downpour._training._precision import Precision, PrecisionSource
+from downpour._training._rejected_keys import RejectedKeys
 from downpour._training._session import may_be_caused_by_batch
 from downpour._training._worker import Worker
 from downpour.data import _signature

@@ -29,6 +29,7 @@ from downpour._training._optimizer import Optimizer
 from downpour._training._owner import Ownership, ownership_of
 from downpour._training._precision import PrecisionSource
 from downpour._training._prefetch import BatchIds, OwnBatch, Prefetched, Unfinished
+from downpour._training._rejected_keys import RejectedKeys
 from downpour._training._table import Table
 from downpour._training._trainer import TrainerSupport
 from downpour._training._worker import Worker
@@ -127,6 +128,16 @@ class Job:
         for this worker's pushes and asks a server (docs/reference/training.md#progress).
         """
         return self._native.progress()
+
+    @property
+    def rejected_keys(self) -> RejectedKeys | None:
+        """What the whole job has lost because its servers had no memory for new keys, or `None`.
+
+        `dropped_updates` counts the lost row gradients, `share` is their share of all, and `remedy`
+        says what helps. This waits for the worker's pushes and asks every server. A closed job has
+        the figures from the end of this worker's training.
+        """
+        return self._session.rejected_keys()
 
     def loss_weights(self, weights: torch.Tensor) -> torch.Tensor:
         """Divides the sample weights of a batch by the mean weight of the whole job.

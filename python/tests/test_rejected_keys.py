@@ -55,6 +55,31 @@ def test_every_worker_gets_the_share_of_the_whole_job(tmp_path):
         assert loader.rejected_keys == rejected | {"share": dropped / (15 + len(IDS))}
 
 
+@pytest.mark.parametrize("prefetches", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_a_loop_without_a_loader_reports_the_rejected_keys(tmp_path, caplog, prefetches):
+    with Cluster(tmp_path, server_flags=[LIMIT]) as cluster:
+        job = cluster.job(shards=3)
+        model = downpour.nn.Embedding("t", DIM)
+        optimizer = job.optimizer(model, sparse=downpour.optim.Adam(0.1))
+
+        def train(ids):
+            batches = torch.as_tensor(ids).split(500)
+            for batch in job.prefetch(batches, lambda ids: {"t": ids}) if prefetches else batches:
+                optimizer.zero_grad()
+                model(batch).mean().backward()
+                optimizer.step()
+
+        train(IDS[:10])
+        assert job.rejected_keys is None
+        train(IDS)
+        job.close()
+        assert "the servers have rejected new keys" in caplog.text
+        dropped = len(IDS) - stored_rows(cluster)
+        assert job.rejected_keys["dropped_updates"] == dropped > 0
+        assert job.rejected_keys["share"] == dropped / (10 + len(IDS))
+        assert cluster.job(worker=1).rejected_keys == job.rejected_keys
+
+
 @pytest.mark.full
 def test_checkpoints_and_reshards_keep_the_counts(tmp_path):
     location = tmp_path / "checkpoints"

@@ -21,6 +21,7 @@ from downpour._training._dispatch import Leader
 from downpour._training._group_owner import GroupOwner
 from downpour._training._look_ahead import Events, Postponed, batches_of
 from downpour._training._model import AttachedModel
+from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
 from downpour._training._session import Loop
 from downpour._training._worker import Worker
 from downpour.data import _signature
@@ -185,20 +186,6 @@ class Timing(TypedDict):
     sent_bytes_per_step: int
 
 
-class RejectedKeys(TypedDict):
-    """See `Loader.rejected_keys`."""
-
-    dropped_updates: int
-    share: float
-    remedy: str
-
-
-def _rejected_keys(rejected: _native.RejectedKeys) -> RejectedKeys:
-    return RejectedKeys(
-        dropped_updates=rejected.dropped_updates, share=rejected.share, remedy=rejected.remedy
-    )
-
-
 def _best_score(best: _native.BestScore) -> BestScore:
     return BestScore(
         metric=best.metric,
@@ -269,9 +256,7 @@ class Loader:
         best: After training with validation, the best score: a dictionary with the keys `metric`,
             `value`, `epoch` and `clock`. Otherwise `None`.
         stopped_early: Whether validation has stopped the job.
-        rejected_keys: `None` unless training has ended and the servers have rejected new keys for
-            lack of memory. `dropped_updates` counts the row gradients that were lost, `share` is
-            their share of all, and `remedy` says what helps. They cover the whole job.
+        rejected_keys: `Job.rejected_keys` at the end of training, and `None` until then.
         timing: After training, where the time went. `reading`, `waiting` (for servers and other
             workers), `computing` and `device` (waiting for a GPU) are shares from 0 to 1.
             `bottleneck` names one of them or "network", and `remedy` says what helps. On a GPU,
@@ -645,8 +630,8 @@ class Loader:
         self.best = None if end.best is None else _best_score(end.best)
         self.timing = None if timing is None else _timing(timing)
         self.stopped_early = end.has_stopped_early
-        rejected = end.rejected_keys
-        self.rejected_keys = None if rejected is None else _rejected_keys(rejected)
+        self.rejected_keys = rejected_keys_of(end.rejected_keys)
+        self._session.note_rejected_keys(self.rejected_keys)
         is_stream = isinstance(self.source, Stream)
         if end.has_best_model:
             # The return to that model has replaced the session.

@@ -14,6 +14,7 @@ from downpour._base._device import Download, Floats
 from downpour._base._torch_private import profiled
 from downpour._training._computation import Computation
 from downpour._training._late_push import Gradients, LatePush
+from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
 from downpour._training._saves import Saves
 from downpour.data._keys import KeyKinds, Keys
 from downpour.data._schema import Schema
@@ -109,6 +110,9 @@ class Session:
         self.is_lockstep = False
         #: The number of steps that this session has pushed.
         self.pushes = 0
+        self._rejected_keys: RejectedKeys | None = None
+        #: The value of `pushes` when the rejected keys were last counted.
+        self._counted_pushes = 0
         self.saves = Saves(checkpoints)
         self.key_kinds = KeyKinds()
         for feature in schema.features if (schema := self.schema) else ():
@@ -252,6 +256,17 @@ class Session:
         if error is not None:
             raise error
 
+    def rejected_keys(self) -> RejectedKeys | None:
+        """Asks the servers, or returns their last answer if the session is closed."""
+        if not self.is_closed:
+            self.await_push()
+            self.note_rejected_keys(rejected_keys_of(self.native.rejected_keys()))
+        return self._rejected_keys
+
+    def note_rejected_keys(self, rejected: RejectedKeys | None) -> None:
+        self._rejected_keys = rejected
+        self._counted_pushes = self.pushes
+
     def loss_weights(self, weights: Tensor) -> Tensor:
         """Divides the sample weights of a batch by the job's mean weight, which then has them."""
         values = weights.detach().to("cpu", torch.float32).numpy().ravel()
@@ -321,6 +336,9 @@ class Session:
     def finish(self, stamp: Stamp) -> None:
         """Leaves the job, whose state is `stamp`, and saves it if that is due."""
         self.finish_push()
+        if self.pushes > self._counted_pushes:
+            rejected = rejected_keys_of(self.native.report_rejected_keys())
+            self.note_rejected_keys(rejected or self._rejected_keys)
         if self.native.finish():
             self.saves.note_skipped_batches()
         if self.checkpoints and self.is_save_due_at_close():
