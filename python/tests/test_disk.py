@@ -2,7 +2,9 @@
 
 import json
 import struct
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -259,6 +261,57 @@ def test_changes_of_the_optimizer_keep_the_bits(tmp_path):
             run.show(f"with {rule}")
 
     compare(tmp_path, scenario, servers=2)
+
+
+@pytest.mark.full
+def test_rows_may_outgrow_a_server_that_has_not_spilled(tmp_path):
+    keys = np.arange(14_000)
+    rows = np.float32(np.add.outer(keys, np.arange(1024)))
+    flags = [f"--memory-limit={192 << 20}", f"--disk={tmp_path}", f"--disk-limit={1 << 30}"]
+    with Cluster(tmp_path, server_flags=flags) as cluster:
+
+        def reported():
+            [node] = json.loads(cluster.psctl("node", "list", "-o", "json").stdout)
+            return node["disk"] or {}
+
+        job = cluster.job()
+        model = downpour.nn.Embedding("t", 1024)
+        job.optimizer(model, sparse=downpour.optim.SGD(0.1))
+        for some in np.array_split(keys, 28):
+            job.table("t").write(some, rows[some])
+        wait_until(lambda: cluster.describe()["bytes"] > rows.nbytes)
+        assert reported()["cold_rows"] == 0
+        optimizer = job.optimizer(model, sparse=downpour.optim.Adam(0.1))
+        model(torch.tensor([1])).sum().backward()
+        optimizer.step()
+        np.testing.assert_array_equal(job.table("t").read(keys[::50]), rows[::50])
+        wait_until(lambda: reported()["cold_rows"] > len(keys) / 4)
+
+
+@pytest.mark.full
+@pytest.mark.skipif(sys.platform != "linux", reason="reaches the server's file through /proc")
+def test_damage_to_a_last_replica_spares_other_jobs(tmp_path):
+    with Cluster(tmp_path, disk=True) as cluster:
+        run = Run(cluster, has_disk=True)
+        run.join(shards=1)
+        run.train()
+        saved = run.job.table("t").to_numpy()[1]
+        run.job.save()
+        run.cool()
+        # This job has no checkpoint, and too few rows to spill.
+        other = cluster.connection.job("other")
+        other.optimizer(Model(None))
+        other.table("t").write(IDS[:3], saved[:3])
+
+        [server] = cluster.servers
+        for link in Path(f"/proc/{server.child.pid}/fd").iterdir():
+            if link.resolve().is_relative_to(cluster.directory / "ps-0"):
+                with link.open("r+b") as file:
+                    file.write(bytes(link.stat().st_size))
+        np.testing.assert_array_equal(run.job.table("t").to_numpy()[1], saved)
+        assert cluster.metric("damaged_replicas_total") == 1
+        assert server.count(" registered ") == 1
+        np.testing.assert_array_equal(other.table("t").read(IDS[:3]), saved[:3])
 
 
 @pytest.mark.full
