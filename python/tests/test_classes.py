@@ -23,7 +23,7 @@ ACTION = {"column": "action", "classes": CLASSES}
 SCHEMA = {
     "dim": 4,
     "user": "user",
-    "key": [{"columns": ["user", "item"]}],
+    "key": [{"column": "item"}],
     "number": [{"column": "x"}],
     "label": [ACTION],
 }
@@ -253,7 +253,10 @@ def test_the_order_of_the_classes_belongs_to_the_model(job):
 HISTORY = {"column": "user", "name": "seen", "table": "item", "pool": "padded", "max_len": 1}
 
 
-@pytest.mark.parametrize("name", ["DeepFM", "DCNv2", "DLRM", "DIN", "MMoE"])
+RANKERS = [pytest.param(name, marks=pytest.mark.full) for name in ("DCNv2", "DLRM", "DIN", "MMoE")]
+
+
+@pytest.mark.parametrize("name", ["DeepFM", *RANKERS])
 def test_ready_models_learn_and_stop_on_classes(cluster, tmp_path, caplog, name):
     labels = [ACTION] if name == "DeepFM" else [{"column": "click"}, ACTION]
     schema = SCHEMA | {"key": [{"column": "item"}, HISTORY], "label": labels}
@@ -262,7 +265,9 @@ def test_ready_models_learn_and_stop_on_classes(cluster, tmp_path, caplog, name)
     torch.manual_seed(0)
     with cluster.job(f"classes-{name}", shards=1, checkpoints=tmp_path) as job:
         model = getattr(downpour.models, name)(schema)
-        history = job.fit(model, events(), epochs=2, batch_size=32, validation=validation)
+        # DLRM sees the item only in dot products.
+        epochs = 5 if name == "DLRM" else 2
+        history = job.fit(model, events(), epochs=epochs, batch_size=32, validation=validation)
     cluster.delete_job(job.name)
     assert history["best"]["value"] > 0.85
     assert "constant prediction" not in caplog.text
@@ -275,7 +280,10 @@ def test_a_model_that_learns_nothing_gets_a_warning(job, caplog):
 
 
 def test_served_probabilities_equal_those_of_the_model(job, tmp_path):
-    schema = SCHEMA | {"label": [ACTION, {"column": "click"}]}
+    schema = SCHEMA | {
+        "key": [{"columns": ["user", "item"]}],
+        "label": [ACTION, {"column": "click"}],
+    }
     model = downpour.models.DCNv2(schema, hidden=[8])
     job.fit(model, events(), epochs=1, batch_size=128)
     job.export(tmp_path / "model")
@@ -344,7 +352,8 @@ def test_windows_have_the_scores_from_before_training(cluster, job, tmp_path, ki
 def test_bad_labels_break_the_limit_of_a_stream(cluster, tmp_path, fault):
     frame = events()
     bad = frame.assign(action="skip" if fault == "were equal" else frame.action[::-1].to_numpy())
-    with cluster.job("limited-classes", shards=1, checkpoints=tmp_path / "saved") as job:
+    name = f"limited-{fault.split()[-1]}"
+    with cluster.job(name, shards=1, checkpoints=tmp_path / "saved") as job:
         model = Table()
         job.optimizer(model, sparse=downpour.optim.SGD(lr=8.0))
 
@@ -356,3 +365,30 @@ def test_bad_labels_break_the_limit_of_a_stream(cluster, tmp_path, fault):
         assert train(frame) is None
         assert fault in train(bad)
     cluster.delete_job(job.name)
+
+
+@pytest.mark.full
+def test_a_compiled_step_has_the_same_loss(cluster):
+    losses = []
+    for backend in (False, "aot_eager"):
+        torch.manual_seed(0)
+        with cluster.job("compiled-classes", shards=1) as job:
+            model = downpour.models.DeepFM(SCHEMA, hidden=[4])
+            history = job.fit(model, events(512), epochs=1, batch_size=64, compile=backend)
+        cluster.delete_job(job.name)
+        losses.append(history["train"][0]["loss"])
+    assert losses[1] == pytest.approx(losses[0], abs=1e-5)
+
+
+@pytest.mark.full
+def test_a_registered_model_returns_the_probabilities(cluster, experiment, tmp_path):
+    import mlflow
+
+    frame = events(64)
+    with cluster.job("registered-classes", shards=1) as job:
+        model = Table()
+        job.fit(model, frame, SCHEMA, epochs=1)
+        job.export(tmp_path / "model", register=job.name)
+        expected = results(job, model, frame, SCHEMA).softmax(1)
+    predicted = mlflow.pyfunc.load_model(f"models:/{job.name}/1").predict(frame)
+    np.testing.assert_allclose(np.stack(predicted.action), expected, atol=1e-6)

@@ -354,14 +354,16 @@ impl Tasks {
         Ok(())
     }
 
-    /// Adds the scores of a batch to the job's progressive validation.
-    pub(crate) fn add_scores(&self, scores: &Scores) {
+    /// Adds the scores of a batch to the job's progressive validation. A `fault` of its labels
+    /// breaks any quality limit.
+    pub(crate) fn add_scores(&self, scores: &Scores, fault: Option<String>) {
         self.with_stream(|stream| {
             stream.unscored_batches = 0;
             stream.scores.merge(scores);
             stream.recent.merge(scores);
+            let fault = fault.filter(|_| stream.limits.is_set());
             let breach = stream.limits.sudden_breach(&mut stream.recent);
-            stream.breach = stream.breach.take().or(breach);
+            stream.breach = stream.breach.take().or(breach).or(fault);
         });
     }
 }

@@ -47,6 +47,7 @@ impl StreamScores {
                 _ => self.class_scorer.lock().add(&mut scores, logits, label, weight),
             }
         }
-        tasks.add_scores(&scores);
+        let fault = self.class_scorer.lock().equal_labels();
+        tasks.add_scores(&scores, fault);
     }
 }

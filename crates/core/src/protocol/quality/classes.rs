@@ -33,29 +33,30 @@ impl ClassScorer {
         }
         self.samples += 1;
         self.expected_others += 1.0 - (-loss).exp();
-        // Equal labels may improve both metrics. Without negatives, a window shows them as it does
-        // for a binary label.
-        let is_stuck =
-            self.samples >= WINDOW_SAMPLES_MIN && self.expected_others >= ABSENT_SAMPLES_MAX;
-        let negative = if is_stuck { 0.0 } else { weight / 2.0 };
-        let parts = [negative, weight - negative];
+        let half = weight / 2.0;
 
         scores.add_loss(loss, weight);
         scores.bins.resize(BINS, [0; 2]);
         for other in 0..logits.len() {
             let is_positive = other == class;
             let (part, worst) = match is_positive {
-                true => (parts[1], -LOGIT_MAX),
-                false => (negative / (logits.len() - 1) as f64, LOGIT_MAX),
+                true => (half, -LOGIT_MAX),
+                false => (half / (logits.len() - 1) as f64, LOGIT_MAX),
             };
             let log_odds = softmax.log_odds(other);
             let bin = bin_of(if log_odds.is_nan() { worst } else { log_odds });
             let sum = &mut scores.bins[bin][usize::from(is_positive)];
             *sum = sum.saturating_add(units(part));
         }
-        for (sum, part) in scores.class_squares.iter_mut().zip(parts) {
-            sum.accumulate(part * part);
-        }
+        scores.class_squares.iter_mut().for_each(|sum| sum.accumulate(half * half));
+    }
+
+    /// Says so if too many of the latest labels were equal. That is a common symptom of a broken
+    /// join, and may even improve the metrics.
+    #[must_use]
+    pub fn equal_labels(&self) -> Option<String> {
+        (self.samples >= WINDOW_SAMPLES_MIN && self.expected_others >= ABSENT_SAMPLES_MAX)
+            .then(|| format!("{} labels in a row were equal", self.samples))
     }
 }
 
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_labels_and_nan_break_a_limit() {
+    fn nan_breaks_a_limit() {
         let limits = Limits { log_loss_max: Finite::new(1.2), ..Limits::default() };
         let mut scorer = ClassScorer::default();
         let mut judge = |logits, labels: &[f32]| {
@@ -94,7 +95,14 @@ mod tests {
         };
         assert_eq!(judge([0.0; 3], &[0.0, 1.0, 2.0]), Verdict::Pass);
         assert!(matches!(judge([f32::NAN; 3], &[0.0, 1.0, 2.0]), Verdict::Breach(_)));
-        judge([0.0; 3], &[1.0]);
-        assert!(matches!(judge([0.0; 3], &[1.0]), Verdict::Breach(_)));
+    }
+
+    #[test]
+    fn equal_labels_count_only_if_others_were_expected() {
+        let mut scorer = ClassScorer::default();
+        score(&mut scorer, [9.0, 0.0, 0.0], &[0.0]);
+        assert_eq!(scorer.equal_labels(), None);
+        score(&mut scorer, [0.0; 3], &[1.0]);
+        assert_eq!(scorer.equal_labels().unwrap(), "1200 labels in a row were equal");
     }
 }
