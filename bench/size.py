@@ -321,7 +321,7 @@ def follow(root, latency=None, rounds=130):
             saved = 0
             ages = []
             for start in range(0, 200 * rounds, 200):
-                job.fit(model, distinct(2, start, start + 200))
+                job.fit(model, distinct(2, start, start + 200), batch_size=1024)
                 now = time.monotonic()
                 name = job.save()
                 begun[name] = now

@@ -40,9 +40,13 @@ from downpour.errors import DataError, UsageError
 
 _log = logging.getLogger("downpour")
 
-#: Without `epochs`, training ends after this many epochs without a better score.
+#: The stop rule without `epochs` (docs/reference/training.md#the-stop-rule).
 _PATIENCE = 2
+_PATIENCE_STEPS = 300
+_MIN_GAIN = 0.01
 _EPOCHS_MAX = 100
+#: The smallest default batch. The batch norm of the ready models needs this many samples.
+_BATCH_SIZE_MIN = 32
 
 
 class EpochLoss(TypedDict):
@@ -110,13 +114,24 @@ def fit(
         has_no_end = "epochs" not in options and not isinstance(data, Stream)
         if not isinstance(validation, Validation):
             every = "10m" if isinstance(data, Stream) else "1epoch"
-            validation = Validation(validation, every, patience=_PATIENCE if has_no_end else None)
+            validation = Validation(validation, every)
+            if has_no_end:
+                validation = replace(
+                    validation,
+                    patience=_PATIENCE,
+                    patience_steps=_PATIENCE_STEPS,
+                    min_gain=_MIN_GAIN,
+                )
         is_open_ended = has_no_end and validation.patience is not None
     if is_open_ended:
         options = {"epochs": _EPOCHS_MAX, **options}
     options = {"device": device, **options}
     loader = new_loader(data, schema, train=True, validation=validation, **options)
     loader.options = replace(loader.options, has_schema_loss=loss is None)
+    has_lists = "group" in loader.schema.spec
+    # A list must fit into one batch, and its length is not known yet.
+    if "batch_size" not in options and not has_lists:
+        loader.options = replace(loader.options, batch_size_min=_BATCH_SIZE_MIN)
     loader.look_ahead = 0
     loader.on_validated = run.record_validation
     loader.validating = casting.autocast
@@ -126,8 +141,7 @@ def fit(
     loss = loss or SchemaLoss(module, model, loader.schema, outputs, isinstance(data, Stream))
     with ExitStack() as cleanup:
         if compilation is not None:
-            has_lists = "group" in loader.schema.spec
-            size = None if has_lists else loader.options.train_options.batch_size
+            size = None if has_lists else lambda: loader.batch_size
             compiled = CompiledLoss(loss, compilation, model, size, device, casting.scaled)
             loss = cleanup.enter_context(closing(compiled))
         check = None
@@ -137,7 +151,10 @@ def fit(
         history = run.train(loader, partial(_batches, worker, loader), optimizer, check or loss)
     for warning in filter(None, [casting.warning(), check.warning() if check else None]):
         model.native.warn(warning)
-    if is_open_ended and not loader.stopped_early and run.validated_epochs == _EPOCHS_MAX:
+    # Tiny data may use up the epochs before the steps of its patience, long after its best score.
+    is_improving = loader.best is not None and loader.best["epoch"] > _EPOCHS_MAX // 2
+    has_hit_limit = not loader.stopped_early and run.validated_epochs == _EPOCHS_MAX
+    if is_open_ended and has_hit_limit and is_improving:
         _log.warning(
             "job %r has trained %d epochs without stopping early; to go on, pass more `epochs`",
             worker.session.name,
@@ -228,7 +245,7 @@ class Run:
                 loss = loss_of(batch)
             # The loss is a mean, so a few leftover samples would otherwise count as a whole batch.
             # A quiet stream consists of such batches.
-            share = len(batch) / loader.options.train_options.batch_size
+            share = len(batch) / loader.batch_size
             self._precision.scaled(loss if share == 1 else loss * share).backward()
             return loss
 

@@ -299,15 +299,17 @@ class Job:
         a short batch is multiplied by `len(batch) / batch_size`, so every sample counts the same.
         A run of 20 or more steps adds to `warnings` if its last steps were no better than a
         constant prediction. With another loss than the schema's, that means that the model's
-        results, if they have the shape of the labels, were not correlated with those.
+        results, if they have the shape of the labels, were not correlated with those. So does
+        a run that memorizes rare IDs (docs/reference/training.md#memorized-ids).
 
         Args:
             model: A module that takes a `Batch`, such as those of `downpour.models`.
             data: The training data, as for `loader`.
             schema: Default: the model's attribute `schema`, or else the job's own.
             validation: Data to `evaluate` after each epoch, or a `Validation`. With data and no
-                `epochs`, training stops after 2 epochs without a better score, or after 100, and
-                keeps the best model. A retriever does not rank the items that a user has seen.
+                `epochs`, training stops after 2 epochs and 300 steps without a real gain, or after
+                100 epochs, and keeps the best model (docs/reference/training.md#the-stop-rule). A
+                retriever does not rank the items that a user has seen.
             loss: Returns the mean loss of a batch, with its `loss_weights`. Default: the model's
                 method `training_loss`, or else the loss that the schema's labels define
                 (docs/reference/schema.md#label).
@@ -324,7 +326,8 @@ class Job:
                 their forward and backward passes as one CUDA graph. "cudagraphs" does only the
                 latter, and another backend of `torch.compile` only the former. A model that allows
                 no single graph gets a `RuntimeWarning` (docs/reference/gpus.md#compiled-steps).
-            **options: Arguments of `loader`, such as `epochs` and `batch_size`.
+            **options: Arguments of `loader`, such as `epochs` and `batch_size`. The default batch
+                size is 1,024. For small data, it is halved until an epoch has 32 steps, down to 32.
 
         Returns:
             `train` has this worker's `epoch`, `samples` and mean `loss` for each epoch of this

@@ -122,13 +122,15 @@ def test_fit_stops_early_and_keeps_the_best_model(job, clicks, tmp_path):
 
 def test_fit_without_epochs_ends_with_the_best_model(job):
     random = np.random.default_rng(0)
-    train, valid = ({"id": np.arange(200), "y": random.integers(2, size=200)} for _ in range(2))
+    train, valid = ({"id": np.arange(1600), "y": random.integers(2, size=1600)} for _ in range(2))
     schema = {"dim": 4, "key": [{"column": "id"}], "label": [{"column": "y"}]}
     model = downpour.models.DeepFM(schema, hidden=[8])
     history = job.fit(model, train, validation=valid)
     scores = [entry["auc"] for entry in history["validation"]]
     assert history["stopped_early"]
-    assert job.evaluate(valid)["auc"] == max(scores) == scores[-3]
+    assert job.evaluate(valid)["auc"] == max(scores)
+    # An epoch has 50 steps, so the last gain lies six epochs back.
+    assert scores[-7] == max(scores[:-6])
     assert job.fit(model, train, validation=valid, seed=1)["best"]["value"] >= max(scores)
 
 
@@ -177,7 +179,7 @@ def test_mistakes_name_their_fix(job, clicks):
         job.fit(model, clicks, SCHEMA, lr=0.1)
     with pytest.raises(TypeError, match="takes a batch"):
         job.fit(model, clicks, SCHEMA, loss=nn.MSELoss())
-    with pytest.raises(downpour.UsageError, match=r"shape \[400\], got \[400, 2\]"):
+    with pytest.raises(downpour.UsageError, match=r"shape \[32\], got \[32, 2\]"):
         job.fit(model, clicks, SCHEMA)
     with pytest.raises(downpour.UsageError, match="already has another optimizer"):
         job.fit(model, clicks, SCHEMA, dense=torch.optim.RAdam)

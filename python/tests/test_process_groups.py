@@ -531,6 +531,23 @@ def test_ranks_fit_in_float16(ranks, name, wrapper):
     torch.testing.assert_close(first, second, rtol=0, atol=0)
 
 
+def default_batch_sizes(cluster, name):
+    _, model = scorers("ddp")
+    sizes = []
+
+    def loss(batch):
+        sizes.append(len(batch))
+        return loss_of(model, batch)
+
+    job = cluster.job(name, shards=4)
+    job.fit(model, clicks(4096), CLICKS, loss=loss, dense=torch.optim.SGD(model.parameters(), 0.1))
+    return sizes
+
+
+def test_ranks_share_the_default_batch_size(ranks, name):
+    assert list(ranks.run(default_batch_sizes, name)) == [[64] * 32] * 2
+
+
 def scaling_gradient(factor):
     def hook(module, args, rows):
         rows.register_hook(lambda gradient: gradient * factor)

@@ -78,7 +78,8 @@ class CompiledLoss:
     """Returns what `loss_of` does. If the model allows no single graph, it warns and calls that.
 
     Args:
-        size: The size of a full batch. Others do not use the graph. `None` for batches of lists.
+        size: Returns the size of a full batch, once the loop runs. Others do not use the graph.
+            `None` for batches of lists.
         scaled: Multiplies a loss by the loss scale.
     """
 
@@ -87,7 +88,7 @@ class CompiledLoss:
         loss_of: _Loss,
         method: Method,
         model: AttachedModel,
-        size: int | None,
+        size: Callable[[], int] | None,
         device: torch.device,
         scaled: Callable[[Tensor], Tensor],
     ) -> None:
@@ -128,7 +129,8 @@ class CompiledLoss:
 
     def __call__(self, batch: Batch) -> Tensor:
         # A first step may initialize the model, and probes what its results are.
-        if self._compiled is None or not self._has_run or len(batch) != self._size:
+        is_full = self._size is not None and len(batch) == self._size()
+        if self._compiled is None or not self._has_run or not is_full:
             loss = self._loss_of(batch)
             self._has_run = True
             return loss

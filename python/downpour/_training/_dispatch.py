@@ -69,9 +69,10 @@ class Part:
 
 @dataclass(frozen=True)
 class Start:
-    """A loop has begun, with this schema."""
+    """A loop has begun, with this schema and this batch size for each rank."""
 
     schema: Spec
+    batch_size: int
 
 
 @dataclass(frozen=True)

@@ -49,8 +49,10 @@ class Validation:
             `Job.evaluate` does not report. Default: "auc", or "rmse" for a regression, or "ndcg@10"
             for a retrieval model. A name such as "ndcg@5" or "recall@50" also selects the cutoff.
         min_delta: The margin by which a score must beat the best one.
-        patience: Stops training after this many validations without improvement. Implies
-            `keep_best`.
+        patience: Stops training after this many validations without a gain. Implies `keep_best`.
+        patience_steps: A stop also needs this many steps without a gain, by all workers together.
+        min_gain: An improvement is a gain if it beats the last gain by this share of all gains so
+            far. A smaller one is still kept as the best (docs/reference/training.md#the-stop-rule).
         keep_best: Whether to checkpoint each best model, and to restore it when training ends.
             A model that is already trained is validated first, and may stay the best.
         plateau_factor: Multiplies all learning rates by this factor on a plateau. Default: 0.1 if
@@ -84,6 +86,8 @@ class Validation:
     plateau_patience: int | None = None
     plateau_floor: float | None = None
     predict: Callable[[Batch], torch.Tensor | Mapping[str, torch.Tensor]] | None = None
+    patience_steps: int = 0
+    min_gain: float = 0.0
 
 
 #: A worker's role in an evaluation that several divide, with the evaluation's ID.
@@ -98,6 +102,8 @@ class ValidationOptions:
     monitor: str | None
     min_delta: float
     patience: int | None
+    patience_steps: int
+    min_gain: float
     keep_best: bool
     plateau_factor: float | None
     plateau_patience: int | None
@@ -113,6 +119,8 @@ class ValidationOptions:
             monitor=given.monitor and _check.instance("monitor", given.monitor, str),
             min_delta=_check.number("min_delta", given.min_delta, 0),
             patience=given.patience and _check.integer("patience", given.patience),
+            patience_steps=_check.integer("patience_steps", given.patience_steps),
+            min_gain=_check.number("min_gain", given.min_gain, 0),
             keep_best=bool(given.keep_best),
             plateau_factor=_check.optional_fraction("plateau_factor", given.plateau_factor),
             plateau_patience=_check.optional_integer("plateau_patience", given.plateau_patience),
@@ -158,6 +166,8 @@ class LoaderOptions:
     assists: bool = False
     #: The size of the pieces in which a batch is tried after it has failed twice.
     smallest_batch: int = 1
+    #: If set, the batch size of small data is halved down to this.
+    batch_size_min: int | None = None
     sharing: Sharing | None = None
 
 
@@ -291,6 +301,8 @@ class Loader:
         self.source = source
         self.options = options
         self.train = options.train
+        #: The size of this worker's full batches. The start of a loop may lower it for small data.
+        self.batch_size = options.train_options.batch_size
         #: The data of the validations by its paths, so that all of them read the same files.
         self._validation_data: dict[tuple[str, ...], _native.Paths] = {}
         #: The versions of the Delta tables in the first iteration, which later ones keep.
@@ -410,13 +422,16 @@ class Loader:
             # The rows of a part are pulled when the model asks for them, so nothing overlaps.
             size = leader.ranks * options.train_options.batch_size
             for_all = replace(options.train_options, batch_size=size, pipeline_depth=1)
-            options = replace(options, train_options=for_all)
+            size_min = options.batch_size_min and leader.ranks * options.batch_size_min
+            options = replace(options, train_options=for_all, batch_size_min=size_min)
             # The start of a loop may take a checkpoint.
             model.step.store_owned_state()
         if self.train:
             model.network.check_if_trained()
         loop = model.step.start_loop(partial(self._open, options), self.train)
         if self.train:
+            if options.batch_size_min and (chosen := loop.native.batch_size()):
+                self.batch_size = chosen if leader is None else chosen // leader.ranks
             self.options = replace(self.options, first_epoch=None)
             self._worker.training_source = self.source
             model.loader_device = self.options.device
@@ -468,6 +483,7 @@ class Loader:
             for message in messages:
                 if isinstance(message, _dispatch.Start):
                     self.schema = Schema(message.schema)
+                    self.batch_size = message.batch_size
                     self._check_model(model)
                     self._worker.training_source = self.source
                     model.loader_device = self.options.device
@@ -529,7 +545,7 @@ class Loader:
         device_waits = _DeviceWaits(model)
         try:
             if leader is not None:
-                leader.send(_dispatch.Start(self.schema.spec))
+                leader.send(_dispatch.Start(self.schema.spec, self.batch_size))
             # The previous iteration may have stopped after its last batch, without seeing the end.
             starts_over = trains and loop.native.is_continuation()
             while not isinstance(event := step.receive(loop, on_wait), _native.LoopEnd):

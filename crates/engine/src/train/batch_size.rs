@@ -5,11 +5,12 @@ use downpour_data::DataCheck;
 use super::{Steps, TrainBuilder};
 use crate::Result;
 
-/// A model learns by steps, so an epoch of only a few large batches teaches it little.
-const EPOCH_STEPS_MIN: u64 = 64;
+/// A model learns by steps, so an epoch of only a few large batches teaches it little. With more
+/// steps than this, rankers overfit sooner and gain nothing.
+const EPOCH_STEPS_MIN: u64 = 32;
 
 impl TrainBuilder {
-    /// Lets the loop halve its batch size until an epoch has 64 steps, but not below `samples`.
+    /// Lets the loop halve its batch size until an epoch has 32 steps, but not below `samples`.
     /// Default: the batch size stays as it is. It always does for a stream.
     ///
     /// The result depends only on the data of the job's run, so all workers and restarts get the
@@ -57,10 +58,10 @@ mod tests {
 
     #[test]
     fn batch_is_halved_until_an_epoch_has_enough_steps() {
-        let samples = [0, 2_000, 10_000, 64_512, 64_513, u64::MAX];
+        let samples = [0, 1_000, 10_000, 31_744, 31_745, u64::MAX];
         assert_eq!(
             samples.map(|samples| halved(samples, 32, 1024)),
-            [32, 32, 128, 512, 1024, 1024]
+            [32, 32, 256, 512, 1024, 1024]
         );
         assert_eq!(halved(0, 3 * 32, 3 * 1024), 3 * 32, "three ranks get equal parts");
     }
