@@ -15,6 +15,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 from clusters import JOB, Cluster, Counter, wait_until
+from ranks import Ranks, wrap
+from support import in_two_workers
 
 import downpour
 from downpour._training import _dispatch, _list_losses
@@ -154,7 +156,7 @@ def test_scattered_and_long_lists_are_reported(cluster, tmp_path, kind):
                 read(own, data, size=size, train=kind != "evaluation")
 
 
-@pytest.mark.parametrize("suffix", ["parquet", "csv"])
+@pytest.mark.parametrize("suffix", ["parquet", pytest.param("csv", marks=pytest.mark.full)])
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_a_resumed_run_goes_on_between_two_lists(job, counter, tmp_path, is_stream, suffix):
     log = requests(1500)
@@ -169,6 +171,7 @@ def test_a_resumed_run_goes_on_between_two_lists(job, counter, tmp_path, is_stre
     assert sorted(found) == lists_of(log)
 
 
+@pytest.mark.full
 def test_the_tasks_of_a_topic_end_between_lists(job, counter, broker):
     log = requests(1500)
     name = uuid.uuid4().hex
@@ -204,7 +207,53 @@ def test_a_failing_record_takes_its_list_with_it(job, tmp_path, is_stream):
     assert rows[rows[:, 0] != 0] == pytest.approx(1, abs=0.01)
 
 
-def test_the_ranks_of_a_process_group_get_whole_lists():
+@pytest.mark.full
+def test_a_shared_evaluation_gives_each_worker_whole_lists(cluster, job, tmp_path):
+    log = requests(5000)
+    path = write(log, tmp_path / "log.parquet")
+
+    def evaluate(job, barrier):
+        model = Counter(job)
+        found = []
+
+        def predict(batch):
+            if not found:
+                barrier.wait()
+            found.extend(lists_in([batch], 4096))
+            return model(batch["key"])
+
+        barrier.wait()
+        job.evaluate(path, SCHEMA, predict=predict, outputs="logits", shared="lists")
+        return found
+
+    first, second = in_two_workers(cluster, job, evaluate)
+    assert sorted(first + second) == lists_of(log)
+
+
+def fit_as_rank(cluster, name):
+    model = wrap(Ranker(), "ddp")
+    found = []
+
+    def record(module, args):
+        if module.training and torch.is_grad_enabled():
+            found.append(args[0].groups.unique_consecutive(return_counts=True)[1].tolist())
+
+    model.register_forward_pre_hook(record)
+    job = cluster.job(name)
+    job.optimizer(model, dense=torch.optim.SGD(model.parameters(), lr=0.1))
+    job.fit(model, searches(36, 0), search_schema("listwise"), batch_size=45)
+    return found
+
+
+@pytest.mark.full
+def test_the_ranks_of_a_process_group_get_whole_lists(cluster, tmp_path):
+    with closing(Ranks(2, cluster.address, tmp_path)) as ranks:
+        first, second = ranks.run(fit_as_rank, "lists-in-ranks")
+    assert len(first) == len(second)
+    assert [length for batch in first + second for length in batch] == [10] * 36
+
+
+def test_a_batch_is_divided_among_ranks_between_lists():
     groups = np.arange(5).repeat([4, 1, 9, 3, 3])
     assert _dispatch._between_lists([0, 7, 14, 20], groups, 1) == [0, 5, 14, 20]
     assert _dispatch._between_lists([0, 3, 5], groups[:5], 2) == [0, 5]
@@ -318,7 +367,9 @@ def matrices(log):
     return [torch.tensor(column.to_numpy()).view(-1, 10) for column in columns]
 
 
-@pytest.mark.parametrize("objective", ["pairwise", "listwise"])
+@pytest.mark.parametrize(
+    "objective", [pytest.param("pairwise", marks=pytest.mark.full), "listwise"]
+)
 def test_fit_ranks_as_well_as_plain_pytorch(job, tmp_path, caplog, objective):
     train = searches(1500, 0)
     test = searches(500, 1)
@@ -339,7 +390,6 @@ def test_fit_ranks_as_well_as_plain_pytorch(job, tmp_path, caplog, objective):
             optimizer.step()
     item, match, grade = matrices(test)
     expected = downpour.metrics.ndcg(plain.score(item, match).detach(), grade)
-    print(objective, report["ndcg@10"], expected, downpour.metrics.ndcg(match, grade))
     assert report["ndcg@10"] == pytest.approx(expected, abs=0.01)
     assert expected > downpour.metrics.ndcg(match, grade) + 0.02
     assert (report["rmse"], report["logloss"]) == (None, None)

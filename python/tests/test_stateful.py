@@ -269,7 +269,7 @@ class Lifecycle(RuleBasedStateMachine):
         size=st.integers(2, 7),
         has_lists=st.booleans(),
     )
-    def change_the_batch_size_after_a_fault(self, fault, size, has_lists=False):
+    def change_the_batch_size_after_a_fault(self, fault, size, has_lists):
         data = {"key": list(KEYS), "pair": [(key - KEYS[0]) // 2 for key in KEYS]}
         schema = SCHEMA | {"group": "pair"} if has_lists else SCHEMA
         options = {"seed": next(self.numbers), "pipeline_depth": 1}

@@ -9,6 +9,7 @@ mod formats;
 mod generate;
 mod hash;
 mod inputs;
+mod lists;
 mod malformed_input;
 mod parquet;
 mod profile;
