@@ -7,11 +7,11 @@ import glob
 import json
 import logging
 import numbers
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from datetime import date, datetime, timezone
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -31,12 +31,15 @@ __all__ = ["Prepared", "prepare"]
 _log = logging.getLogger("downpour")
 
 Task = Literal["pairs", "sequences", "clicks"]
+Kind = Literal["time", "key", "number", "label"]
 Time = float | str | date
 
 _PARTS = ("train", "validation", "test")
 _DESCRIPTION = "prepared.json"
 _SEQUENCE_HISTORY = 50
 _NEGATIVES = 4
+#: The columns of the prepared files.
+_RESERVED = ("user", "item", "time", "history", "click")
 #: DuckDB cannot move the lists of a window function to disk, so users are taken in groups.
 _GROUP_EVENTS = 100_000
 _GROUPS_MAX = 256
@@ -60,12 +63,23 @@ _WARNINGS = {
 }
 
 
+class _List(NamedTuple):
+    """A column of the log that accompanies the items of a history."""
+
+    source: str
+    kind: Kind
+    #: Its name in the tables of the database.
+    value: str
+    #: The name of its lists in the prepared files.
+    name: str
+
+
 class Prepared:
     """The files that `prepare` has written. Every worker can open them with this class.
 
     Attributes:
         train: The path of a Parquet file with the columns `user`, `item` and `time`. Depending on
-            the task, it also has `history` and `click`.
+            the task and the options, it also has `history`, its parallel columns and `click`.
         validation: The same for the validation data.
         test: The same for the test data.
         items: The path of a catalog with every `item` and its number of training `events`.
@@ -106,6 +120,7 @@ def prepare(
     time: str = "time",
     split_at: tuple[Time, Time] | None = None,
     history: int | None = None,
+    parallel: Mapping[str, Kind] | None = None,
     negatives: int | None = None,
     keep_repeats: bool = False,
     seed: int = 0,
@@ -129,6 +144,11 @@ def prepare(
             zone is in UTC. Default: each user's last event is tested, and the one before it
             validates. Users with fewer than three events are then only trained.
         history: The most earlier items in a sample. Default: 50 for `sequences`, and otherwise 0.
+        parallel: The columns of the log that accompany the items of a history, each with its kind:
+            "key" for an action, "number", "label", or "time" for the column `time`. The column `X`
+            becomes `history_X`, and the times become `history_time`. Timestamps are read as
+            microseconds. With times, the sample's own `time` is an input too, for which a request
+            sends the present time. No other value of the sample's own event is an input.
         negatives: For `clicks`, the number of items that are drawn uniformly for each event. A draw
             that hits one of the user's items is left out. Default: 4.
         keep_repeats: Whether a user's later events with the same item are kept. A sample's item can
@@ -145,6 +165,11 @@ def prepare(
         >>> import pyarrow.parquet
         >>> pyarrow.parquet.read_table(data.test).to_pylist()
         [{'user': 1, 'item': 5, 'time': 40, 'history': [8, 9]}]
+        >>> times = {"time": "time"}
+        >>> timed = downpour.interactions.prepare(log, "timed", history=2, parallel=times)
+        >>> [batch] = downpour.Dataset(timed.test, timed.schema)
+        >>> batch["history_time"], batch["time"]
+        (tensor([[20, 30]]), tensor([40]))
     """
     _check.choice("task", task, ("pairs", "sequences", "clicks"))
     if history is None:
@@ -160,7 +185,7 @@ def prepare(
     columns = {"user": user, "item": item, "time": time}
     if len({_check.instance(role, name, str) for role, name in columns.items()}) < len(columns):
         raise ValueError(f"user, item and time must be different columns, got {columns}")
-    schema = Schema(_schema(task, history)).to_dict()
+    lists = _parallel_lists(parallel, columns, history)
     target = _local_path("to", to)
     if target.exists():
         raise UsageError(f"to: {target} exists; open it with `Prepared`, or choose a new directory")
@@ -177,12 +202,13 @@ def prepare(
             with duckdb.connect(config={"autoinstall_known_extensions": False}) as database:
                 database.execute("set temp_directory = ?", [str(scratch.path)])
                 database.execute("set TimeZone = 'UTC'")
-                counts = _load(database, log, columns)
-                counts |= _split(database, bounds, keep_repeats)
-                _write(database, output, task, history, negatives, seed)
+                counts = _load(database, log, columns, lists)
+                schema = _schema(task, history, lists, _has_dates(database))
+                counts |= _split(database, bounds, keep_repeats, lists)
+                _write(database, output, task, history, lists, negatives, seed)
         except duckdb.Error as error:
             raise DataError(f"log: {error}") from None
-        description = {"schema": schema, "counts": counts}
+        description = {"schema": Schema(schema).to_dict(), "counts": counts}
         (output / _DESCRIPTION).write_text(json.dumps(description, indent=2))
         output.rename(target)
     fate = "kept" if keep_repeats else "left out; see `keep_repeats`"
@@ -193,16 +219,58 @@ def prepare(
     return Prepared(target)
 
 
-def _schema(task: Task, history: int) -> dict[str, object]:
+def _parallel_lists(
+    parallel: Mapping[str, Kind] | None, columns: Mapping[str, str], history: int
+) -> list[_List]:
+    if parallel is None:
+        return []
+    if not isinstance(parallel, Mapping):
+        raise TypeError("parallel must map columns to their kinds, as in {'action': 'key'}")
+    if parallel and not history:
+        raise ValueError("parallel needs a history; pass `history`, or task='sequences'")
+    lists = []
+    for index, (source, kind) in enumerate(parallel.items()):
+        _check.instance("parallel", source, str)
+        _check.choice(f"parallel[{source!r}]", kind, get_args(Kind))
+        if (kind == "time") != (source == columns["time"]):
+            raise ValueError(
+                f"parallel: the column {columns['time']!r}, and no other, must have the kind 'time'"
+            )
+        if kind == "time":
+            lists.append(_List(source, kind, "time", "history_time"))
+        elif source in columns.values() or source.lower() in _RESERVED:
+            raise ValueError(
+                f"parallel: {source!r} is the user, the item or one of {_RESERVED}; rename it"
+            )
+        else:
+            lists.append(_List(source, kind, f"value_{index}", f"history_{source}"))
+    # DuckDB ignores the case of names.
+    if len({own.name.lower() for own in lists}) < len(lists):
+        raise ValueError(f"parallel: the names {list(parallel)} differ only in case; rename one")
+    return lists
+
+
+def _schema(task: Task, history: int, lists: Sequence[_List], has_dates: bool) -> dict[str, object]:
     ids = ["item"] if task == "sequences" else ["user", "item"]
     keys: list[dict[str, object]] = [{"columns": ids}]
     if history:
-        pool = "padded" if task == "sequences" else "mean"
+        pool = "padded" if task == "sequences" or lists else "mean"
         window = {"pool": pool, "max_len": history, "keep": "last"}
         keys.append({"column": "history", "table": "item", **window})
+    parallel = []
+    for own in lists:
+        section = {"column": own.name, "along": "history"}
+        if own.kind == "key":
+            keys.append({**section})
+        elif own.kind == "time":
+            unit = {"unit": "us"} if has_dates else {}
+            parallel.append({**section, "kind": "time", "now": "time", **unit})
+        else:
+            parallel.append({**section, "kind": own.kind})
+    inputs = {"user": "user", "key": keys, "parallel": parallel}
     if task == "clicks":
-        return {"dim": 16, "user": "user", "key": keys, "label": [{"column": "click"}]}
-    return {"dim": 64, "user": "user", "key": keys}
+        return {"dim": 16, **inputs, "label": [{"column": "click"}]}
+    return {"dim": 64, **inputs}
 
 
 def _local_path(argument: str, path: _check.Path) -> Path:
@@ -227,11 +295,9 @@ def _files(log: Data) -> list[Path]:
     return files
 
 
-def _open(
-    database: "DuckDBPyConnection", log: Data, columns: Mapping[str, str]
-) -> "DuckDBPyRelation":
+def _open(database: "DuckDBPyConnection", log: Data, columns: list[str]) -> "DuckDBPyRelation":
     if is_frame(log):
-        return database.from_arrow(pa.table(_frames.select(log, list(columns.values()), "log")))
+        return database.from_arrow(pa.table(_frames.select(log, columns, "log")))
     files = _files(log)
     if len({frozenset(_TEXT_SUFFIXES.intersection(file.suffixes)) for file in files}) > 1:
         raise DataError("log has files of several formats; pass only Parquet, only CSV or only TSV")
@@ -254,24 +320,65 @@ def _open(
     )
 
 
-def _load(database: "DuckDBPyConnection", log: Data, columns: Mapping[str, str]) -> dict[str, int]:
+def _load(
+    database: "DuckDBPyConnection", log: Data, columns: Mapping[str, str], lists: Sequence[_List]
+) -> dict[str, int]:
     """Creates the table `log`, in which every missing value is null."""
-    source = _open(database, log, columns)
+    others = [own for own in lists if own.kind != "time"]
+    source = _open(database, log, [*columns.values(), *(own.source for own in others)])
     selected = [f'{_column(source, role, name)} as "{role}"' for role, name in columns.items()]
+    selected += [f"{_parallel_column(source, own)} as {own.value}" for own in others]
     source.project(", ".join(selected)).create("log")
+    if len(others) < len(lists):
+        _require_exact_times(database, columns["time"])
     absent = ", ".join(f'count(*) - count("{role}") as missing_{role}' for role in columns)
     return _counts(database, f"select count(*) as rows, {absent} from log")
 
 
-def _column(source: "DuckDBPyRelation", role: str, name: str) -> str:
-    """Checks a column, and returns the expression that reads it."""
+def _has_dates(database: "DuckDBPyConnection") -> bool:
+    return _time_type(database).startswith(("DATE", "TIMESTAMP"))
+
+
+def _time_type(database: "DuckDBPyConnection") -> str:
+    return str(database.sql("select time from log").types[0])
+
+
+def _require_exact_times(database: "DuckDBPyConnection", name: str) -> None:
+    if _has_dates(database):
+        return
+    limit = _EXACT_INTEGERS.get(_time_type(database), 2**63)
+    query = f"select time from log where time != trunc(time) or abs(time) >= {limit} limit 1"
+    for (value,) in database.sql(query).fetchall():
+        raise DataError(
+            f"log: column {name!r} has the time {value}, but those of a history must be exact; "
+            "convert them to timestamps, or to integers such as milliseconds"
+        )
+
+
+def _quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _typed_value(source: "DuckDBPyRelation", role: str, name: str) -> tuple[str, str]:
+    """Returns the type of a column, and its expression with null for each missing value."""
     if name not in source.columns:
         raise DataError(f"log has no column {name!r}; pass one of {source.columns} as `{role}`")
     kind = str(source.types[source.columns.index(name)])
     if kind.endswith("]") or kind.startswith(("STRUCT", "MAP")):
         raise DataError(f"log: column {name!r} has the type {kind}; write one row per event")
-    quoted = name.replace('"', '""')
-    value = f'nullif("{quoted}", {_MISSING.get(kind, "null")})'
+    return kind, f"nullif({_quoted(name)}, {_MISSING.get(kind, 'null')})"
+
+
+def _parallel_column(source: "DuckDBPyRelation", column: _List) -> str:
+    if column.kind == "key":
+        return _column(source, "parallel", column.source)
+    _, value = _typed_value(source, "parallel", column.source)
+    return value
+
+
+def _column(source: "DuckDBPyRelation", role: str, name: str) -> str:
+    """Checks a column, and returns the expression that reads it."""
+    kind, value = _typed_value(source, role, name)
 
     def occurs(condition: str) -> bool:
         return bool(source.filter(condition).project("1").limit(1).fetchall())
@@ -309,12 +416,17 @@ def _bound(value: Time) -> float | datetime:
 
 
 def _split(
-    database: "DuckDBPyConnection", split_at: tuple[Time, Time] | None, keep_repeats: bool
+    database: "DuckDBPyConnection",
+    split_at: tuple[Time, Time] | None,
+    keep_repeats: bool,
+    lists: Sequence[_List],
 ) -> dict[str, int]:
     """Creates the table `events`. Its column `part` is an index into `_PARTS`."""
-    database.execute("""
+    others = [own.value for own in lists if own.kind != "time"]
+    firsts = "".join(f"arg_min_null({value}, rowid) as {value}, " for value in others)
+    database.execute(f"""
         create table distinct_events as
-        select user, item, time, min(rowid) as line, count(*) as copies,
+        select user, item, time, {firsts} min(rowid) as line, count(*) as copies,
             row_number() over (partition by user, item order by time) > 1 as is_repeat
         from log where user is not null and item is not null and time is not null
         group by user, item, time
@@ -322,8 +434,8 @@ def _split(
     if split_at is None:
         part = "if(total < 3, 0, greatest(0, place - total + 2))"
     else:
-        kind = str(database.sql("select time from log").types[0])
-        has_dates = kind.startswith(("DATE", "TIMESTAMP"))
+        kind = _time_type(database)
+        has_dates = _has_dates(database)
         if any(isinstance(bound, datetime) != has_dates for bound in split_at):
             wanted = "dates" if has_dates else "numbers"
             raise DataError(f"log: its times have the type {kind}; pass {wanted} as `split_at`")
@@ -331,7 +443,7 @@ def _split(
     database.execute(
         f"""
         create table events as select *, {part} as part from (
-            select user, item, time, line,
+            select * exclude (copies, is_repeat),
                 row_number() over (partition by user order by time, line) as place,
                 count(*) over (partition by user) as total
             from distinct_events {"" if keep_repeats else "where not is_repeat"}
@@ -373,6 +485,7 @@ def _write(
     output: Path,
     task: Task,
     history: int,
+    lists: Sequence[_List],
     negatives: int,
     seed: int,
 ) -> None:
@@ -386,8 +499,9 @@ def _write(
     catalog = "select item, events from items order by events desc, number"
     database.sql(catalog).write_parquet(str(output / "items.parquet"))
     columns = "user, item, time, history" if history else "user, item, time"
+    columns += "".join(f", {own.value}_list as {_quoted(own.name)}" for own in lists)
     for part, name in enumerate(_PARTS):
-        samples = _samples(database, task, part, history)
+        samples = _samples(database, task, part, history, lists)
         if task == "clicks":
             samples = _with_negatives(samples, part, negatives, seed)
             query = f"select {columns}, click from ({samples}) order by time, line, draw"
@@ -399,7 +513,9 @@ def _write(
             raise DataError("log: no user has two training events; pass task='pairs'")
 
 
-def _samples(database: "DuckDBPyConnection", task: Task, part: int, history: int) -> str:
+def _samples(
+    database: "DuckDBPyConnection", task: Task, part: int, history: int, lists: Sequence[_List]
+) -> str:
     """Returns the query for the events of a part that become samples."""
     query = f"from events where part = {part}"
     if task == "sequences" and part == 0:
@@ -411,12 +527,15 @@ def _samples(database: "DuckDBPyConnection", task: Task, part: int, history: int
         return query
     events = _counts(database, "select count(*) as events from events")["events"]
     groups = min(events // _GROUP_EVENTS + 1, _GROUPS_MAX)
+    parallel = "".join(
+        f"coalesce(list({own.value}) over earlier, []) as {own.value}_list, " for own in lists
+    )
     for group in range(groups):
         database.execute(f"""
             {"insert into histories" if group else "create or replace table histories as"}
             with events as (from main.events where hash(user) % {groups} = {group})
             from ({query}) join (
-                select line, coalesce(list(item) over earlier, []) as history from events
+                select line, {parallel} coalesce(list(item) over earlier, []) as history from events
                 window earlier as (
                     partition by user order by place
                     rows between {history} preceding and 1 preceding

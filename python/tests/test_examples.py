@@ -2,6 +2,7 @@
 
 import hashlib
 import io
+import json
 import random
 import re
 import runpy
@@ -13,14 +14,18 @@ from functools import partialmethod
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from test_serve import call, serve
 
 import downpour
+from downpour.interactions import prepare
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "python" / "examples"
-NAMES = ["dcn", "two_tower", "sequence", "word2vec", "language_model", "optuna_search"]
+NAMES = ["dcn", "two_tower", "sequence", "hstu", "word2vec", "language_model", "optuna_search"]
 TOPICS = [[f"{stem}{letter}" for letter in "abcdefgh"] for stem in ("cat", "sea", "law", "red")]
 
 Run = Callable[..., Any]
@@ -110,6 +115,48 @@ def test_recommend_matches_the_scores_of_all_pairs(run: Run) -> None:
 def test_sequence_model_learns(run: Run) -> None:
     result = run("sequence", "--users", 1500, "--items", 100, "--epochs", 3)
     assert result["hit_rate"] > 0.4  # Chance is 0.1.
+
+
+@pytest.mark.full
+def test_hstu_beats_sasrec_where_gaps_matter(run: Run) -> None:
+    np.random.seed(0)
+    hit_rates = run("hstu")
+    # Without the times, the best model guesses the genre in half of the cases.
+    assert 0.4 < hit_rates["SASRec"] < 0.55
+    assert hit_rates["HSTU"] > 0.9
+
+
+@pytest.mark.full
+def test_hstu_serves_the_lists_of_its_evaluation(job: downpour.Job, tmp_path: Path) -> None:
+    example = load("hstu")
+    np.random.seed(0)
+    log = example["synthetic_log"](300)
+    # A third of the tested histories end with an item that was never trained.
+    log["item"].reshape(300, -1)[::3, -2] = 1000
+    options = {"history": example["LENGTH"], "parallel": {"time": "time"}, "keep_repeats": True}
+    data = prepare(log, tmp_path / "data", "sequences", **options)
+    model = example["HSTU"](downpour.Schema(data.schema.to_dict() | {"dim": example["DIM"]}))
+    job.fit(model, data.train, batch_size=64, epochs=3)
+    job.export(tmp_path / "model")
+    test = pq.read_table(data.test).to_pylist()
+    users = [{name: row[name] for name in ("history", "history_time", "time")} for row in test]
+    lists = []
+    with serve(tmp_path / "log", "--model", tmp_path / "model", "--catalog", data.items) as [
+        at,
+        *_,
+    ]:
+        for user in users:
+            body = json.dumps({"user": user, "k": 10}).encode()
+            answer = json.loads(call(at, f"/v2/models/{job.name}/recommend", body))
+            lists.append([item["id"] for item in answer["items"]])
+    # Each served item must have the same rank in the evaluation.
+    for rank in range(10):
+        rows = [row | {"item": own[rank]} for row, own in zip(test, lists, strict=True)]
+        report = job.evaluate(
+            pa.Table.from_pylist(rows), k=[max(rank, 1), rank + 1], items=data.items
+        )
+        assert report[f"hr@{rank + 1}"] == 1
+        assert rank == 0 or report[f"hr@{rank}"] == 0
 
 
 def test_language_model_learns_and_is_restored(run: Run, cluster: downpour.Cluster) -> None:

@@ -62,6 +62,51 @@ def test_pairs_have_only_earlier_items(tmp_path, monkeypatch, split_at, keep_rep
     assert data.counts["untested_users"] == len(set(LOG.user) - {row[0] for row in test}) > 0
 
 
+@pytest.mark.parametrize("task", ["pairs", "sequences", "clicks"])
+def test_parallel_columns_have_only_earlier_events(tmp_path, task):
+    lines = pd.Series(range(len(LOG)))
+    log = LOG.assign(action=lines.map(str).where(lines % 5 > 0), price=lines / 2, liked=lines % 2)
+    parallel = {"time": "time", "action": "key", "price": "number", "liked": "label"}
+    data = prepare(log, tmp_path / "data", task, history=4, parallel=parallel, keep_repeats=True)
+    events = log.sort_values("time", kind="stable").drop_duplicates(["user", "item", "time"])
+    events = events.astype(object).where(events.notna(), None)
+    earlier = {}
+    seen = defaultdict(list)
+    for event in events.to_dict("records"):
+        earlier[event["user"], event["item"], event["time"]] = seen[event["user"]][-4:]
+        seen[event["user"]].append(event)
+    for path in (data.train, data.validation, data.test):
+        samples = pq.read_table(path).to_pylist()
+        assert {"action", "price", "liked"}.isdisjoint(samples[0])
+        for sample in (sample for sample in samples if sample.get("click", 1)):
+            expected = earlier[sample["user"], sample["item"], sample["time"]]
+            assert sample["history"] == [event["item"] for event in expected]
+            for name in parallel:
+                assert sample[f"history_{name}"] == [event[name] for event in expected]
+        [batch] = downpour.Dataset(path, data.schema, 10_000)
+        assert (batch["history_time"] <= batch["time"][:, None]).all()
+
+
+def test_timestamps_of_a_history_are_microseconds(tmp_path):
+    times = pd.date_range("2026-01-01", periods=4, freq="1500us", tz="Europe/Paris")
+    log = pd.DataFrame({"user": 1, "item": range(4), "at": times})
+    data = prepare(log, tmp_path / "data", time="at", history=2, parallel={"at": "time"})
+    [batch] = downpour.Dataset(data.test, data.schema)
+    assert batch["time"].tolist() == [times[3].value // 1000]
+    assert (batch["time"] - batch["history_time"]).tolist() == [[3000, 1500]]
+
+
+def test_parallel_columns_that_cannot_work_are_refused(tmp_path):
+    with pytest.raises(ValueError, match="needs a history"):
+        prepare(LOG, tmp_path / "data", parallel={"time": "time"})
+    for parallel in ({"time": "number"}, {"other": "time"}, {"item": "key"}):
+        with pytest.raises(ValueError, match="parallel: "):
+            prepare(LOG, tmp_path / "data", history=2, parallel=parallel)
+    fractions = LOG.assign(time=LOG.time / 4)
+    with pytest.raises(downpour.errors.DataError, match="must be exact"):
+        prepare(fractions, tmp_path / "data", history=2, parallel={"time": "time"})
+
+
 def test_sequences_train_each_transition_once(tmp_path):
     train, *held_out = parts(prepare(LOG, tmp_path / "data", "sequences", history=4))
     events, *expected = expected_parts()

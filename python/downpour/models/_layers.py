@@ -22,6 +22,7 @@ def pooled_tables(
     init: Initializer | None = None,
 ) -> EmbeddingBagCollection:
     """Returns a module that gives one vector per feature. It sums a padded feature."""
+    refuse_parallel_columns(schema)
     configs = [
         EmbeddingBagConfig(
             feature.table,
@@ -38,6 +39,14 @@ def pooled_tables(
         raise ValueError("schema has no feature to embed; add a `key` or a `bucket`")
     # Only the data tells whether a column has weights. A batch without any is accepted too.
     return EmbeddingBagCollection(configs, is_weighted=True)
+
+
+def refuse_parallel_columns(schema: Schema) -> None:
+    if names := [own.name for own in schema.parallel]:
+        raise ValueError(
+            f"the ready models cannot use the parallel columns {names}; remove `parallel` from "
+            "the schema, or write a model such as python/examples/hstu.py"
+        )
 
 
 def common_dim(schema: Schema, dim: int | None) -> int:

@@ -5,7 +5,7 @@ from torch import Tensor, nn
 from downpour import PADDING, Batch, Schema, Signature
 from downpour.init import Normal
 from downpour.models import _sampling
-from downpour.models._layers import SchemaSource, to_device
+from downpour.models._layers import SchemaSource, refuse_parallel_columns, to_device
 from downpour.nn import Embedding, ItemSet
 
 
@@ -55,6 +55,7 @@ class SASRec(nn.Module):
     ) -> None:
         super().__init__()
         self.schema = schema = _with_item(Schema(schema))
+        refuse_parallel_columns(schema)
         features = sorted(schema.features, key=lambda feature: feature.pooling == "padded")
         if [feature.pooling == "padded" for feature in features] != [False, True] or schema.numbers:
             names = [*(feature.name for feature in features), *schema.numbers]
