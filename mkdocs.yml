@@ -68,6 +68,7 @@ nav:
       - Train a PyTorch model: guides/python-sdk.md
       - Ready models: guides/models.md
       - Learn to rank: guides/learning-to-rank.md
+      - See the results: guides/results.md
       - Early stopping: guides/early-stopping.md
       - Change hyperparameters: guides/hyperparameters.md
       - Resume training: guides/resume.md

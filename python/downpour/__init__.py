@@ -26,10 +26,11 @@ from downpour.errors import (
 )
 
 if TYPE_CHECKING:
-    from downpour import init, interactions, metrics, models, nn, optim, ray, spark
+    from downpour import callbacks, init, interactions, metrics, models, nn, optim, ray, spark
     from downpour._base._environment import worker_count, worker_index
     from downpour._cluster import Cluster, connect
     from downpour._convert import convert, to_torch
+    from downpour._evaluation._history import History
     from downpour._evaluation._report import Report
     from downpour._job import Job
     from downpour._predict import Model, Recommender, assist_export, load
@@ -58,6 +59,7 @@ __all__ = [
     "DownpourError",
     "EvictedError",
     "ForkError",
+    "History",
     "Job",
     "Loader",
     "Model",
@@ -78,6 +80,7 @@ __all__ = [
     "Validation",
     "__version__",
     "assist_export",
+    "callbacks",
     "connect",
     "convert",
     "hash_ids",
@@ -97,10 +100,12 @@ __all__ = [
 
 # PyTorch is optional, and psctl, the servers and `load` must not wait seconds for it.
 _SUBMODULES = {"init", "interactions", "metrics", "models", "nn", "optim", "ray", "spark"}
+_SUBMODULES |= {"callbacks"}
 _DEFINED_IN = {
     "Batch": "data._batch",
     "Cluster": "_cluster",
     "Dataset": "data._dataset",
+    "History": "_evaluation._history",
     "Job": "_job",
     "Loader": "_training._loader",
     "Model": "_predict",

@@ -56,7 +56,7 @@ def connect(
 
     A local cluster ends when the connection is closed or the program ends, even by SIGKILL. Its
     models end with it, unless they are exported or have checkpoints. After SIGTERM or Ctrl-C, it
-    saves the jobs that have `checkpoints`.
+    saves the jobs that have `checkpoints`. The address of its dashboard is printed to `sys.stderr`.
 
     Until the connection is closed, SIGTERM raises `SystemExit`, so that a worker hands its data
     back to the others before it exits with status 143. A handler of the program takes precedence.
@@ -112,6 +112,7 @@ def connect(
             resources.callback(local.stop)
             resources.push(lambda kind, error, traceback: _save_after_a_stop(local, error))
             dashboard = local.dashboard
+            print(f"dashboard: {dashboard}", file=sys.stderr)
             return local.address
 
         if address is None:

@@ -3,20 +3,22 @@
 import logging
 import math
 import traceback
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import Any, TypedDict
+from typing import TypedDict
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from downpour import _recorder
 from downpour._base import _check, _gpu, _torch_private
 from downpour._evaluation import _outputs
+from downpour._evaluation._history import History
 from downpour._export._stored import storing_network
 from downpour._training import _list_losses, _precision, _wrappers
 from downpour._training._compiled import CompiledLoss, CompileSource, Method
@@ -26,9 +28,9 @@ from downpour._training._loader import Loader, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._optimizer import Optimizer
 from downpour._training._precision import Precision, PrecisionSource
-from downpour._training._rejected_keys import RejectedKeys
 from downpour._training._session import may_be_caused_by_batch
 from downpour._training._worker import Worker
+from downpour.callbacks import Callback
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
@@ -55,16 +57,6 @@ class EpochLoss(TypedDict):
     loss: float
 
 
-class History(TypedDict):
-    """The result of `Job.fit`."""
-
-    train: list[EpochLoss]
-    validation: list[dict[str, Any]]
-    best: Mapping[str, Any] | None
-    stopped_early: bool
-    rejected_keys: RejectedKeys | None
-
-
 def fit(
     worker: Worker,
     new_optimizer: Callable[..., Optimizer],
@@ -79,6 +71,7 @@ def fit(
     precision: PrecisionSource,
     device: torch.device | str | int | None,
     compile: CompileSource,
+    callbacks: Iterable[Callback],
     options: dict[str, object],
 ) -> History:
     for name in options.keys() & {"groups", "lr", "optimizer", "sparse"}:
@@ -86,6 +79,7 @@ def fit(
     if isinstance(loss, torch.nn.Module) or not (loss is None or callable(loss)):
         raise TypeError("loss must be a function that takes a batch and calls the model")
     _check.instance("model", module, torch.nn.Module, "a torch.nn.Module")
+    callbacks = _recorder.checked(callbacks)
     inner = module if _wrappers.replicator(module) is None else _wrappers.unwrapped(module)
     if loss is None and (method := getattr(inner, "training_loss", None)) is not None:
         loss = _wrappers.synchronizing(module, method)
@@ -108,7 +102,6 @@ def fit(
         model.check_gpu()
     device = model.device if device is None else device
     casting = Precision(dtype, module, device)
-    run = Run(model, casting)
     is_open_ended = False
     if validation is not None:
         has_no_end = "epochs" not in options and not isinstance(data, Stream)
@@ -127,7 +120,11 @@ def fit(
         options = {"epochs": _EPOCHS_MAX, **options}
     options = {"device": device, **options}
     loader = new_loader(data, schema, train=True, validation=validation, **options)
-    loader.options = replace(loader.options, has_schema_loss=loss is None)
+    loader.options = replace(
+        loader.options, has_schema_loss=loss is None, awaits_chief=bool(callbacks)
+    )
+    recorder = _recorder.Recorder(worker.session, loader.metric_events, callbacks)
+    run = Run(model, casting, recorder)
     has_lists = "group" in loader.schema.spec
     # A list must fit into one batch, and its length is not known yet.
     if "batch_size" not in options and not has_lists:
@@ -139,7 +136,7 @@ def fit(
     if not module.training:
         module.train()
     loss = loss or SchemaLoss(module, model, loader.schema, outputs, isinstance(data, Stream))
-    with ExitStack() as cleanup:
+    with recorder.recording(), ExitStack() as cleanup:
         if compilation is not None:
             size = None if has_lists else lambda: loader.batch_size
             compiled = CompiledLoss(loss, compilation, model, size, device, casting.scaled)
@@ -148,25 +145,25 @@ def fit(
         if loader.schema.labels and not loader.options.has_schema_loss:
             check = LabelCheck(module, loss)
             cleanup.enter_context(check.watching())
-        history = run.train(loader, partial(_batches, worker, loader), optimizer, check or loss)
-    for warning in filter(None, [casting.warning(), check.warning() if check else None]):
-        model.native.warn(warning)
-    # Tiny data may use up the epochs before the steps of its patience, long after its best score.
-    is_improving = loader.best is not None and loader.best["epoch"] > _EPOCHS_MAX // 2
-    has_hit_limit = not loader.stopped_early and run.validated_epochs == _EPOCHS_MAX
-    if is_open_ended and has_hit_limit and is_improving:
-        _log.warning(
-            "job %r has trained %d epochs without stopping early; to go on, pass more `epochs`",
-            worker.session.name,
-            _EPOCHS_MAX,
-        )
+        fields = run.train(loader, partial(_batches, worker, loader), optimizer, check or loss)
+        for warning in filter(None, [casting.warning(), check.warning() if check else None]):
+            model.native.warn(warning)
+        # Tiny data may use up the epochs before the steps of its patience, long after its best.
+        is_improving = loader.best is not None and loader.best["epoch"] > _EPOCHS_MAX // 2
+        has_hit_limit = not loader.stopped_early and run.validated_epochs == _EPOCHS_MAX
+        if is_open_ended and has_hit_limit and is_improving:
+            _log.warning(
+                "job %r has trained %d epochs without stopping early; to go on, pass more `epochs`",
+                worker.session.name,
+                _EPOCHS_MAX,
+            )
     has_network = loader.is_left_behind and model.native.graph() is not None
     if model.batch is None and not isinstance(data, Stream) and not has_network:
         # An earlier run or the other workers have done all the work, but an export needs a batch.
         with suppress(DataError) if loader.is_left_behind else nullcontext():
             for batch in islice(Dataset(data, loader.schema, shard=False, skip_malformed=True), 1):
                 model.batch = batch
-    return history
+    return History(fields, replace(recorder.record, timing=loader.timing))
 
 
 def _batches(worker: Worker, loader: Loader, is_first: bool) -> Generator[Batch, None, None]:
@@ -216,7 +213,10 @@ def _own_optimizer(
 class Run:
     """One call of `Job.fit`, which records this worker's losses and validations."""
 
-    def __init__(self, model: AttachedModel, precision: Precision) -> None:
+    def __init__(
+        self, model: AttachedModel, precision: Precision, recorder: _recorder.Recorder
+    ) -> None:
+        self._recorder = recorder
         self._step = model.step
         self._precision = precision
         self._group = model.group
@@ -236,7 +236,7 @@ class Run:
         read: Callable[[bool], Generator[Batch, None, None]],
         optimizer: Optimizer,
         loss_of: Callable[[Batch], Tensor],
-    ) -> History:
+    ) -> dict[str, object]:
         def compute(batch: Batch) -> Tensor:
             if loader.options.has_schema_loss:
                 _check_labels(loader.schema, batch)
@@ -304,6 +304,7 @@ class Run:
         if loss is not None and math.isfinite(loss):
             entry = self._epochs.setdefault(epoch, {"epoch": epoch, "samples": 0, "loss": 0.0})
             entry["samples"] += samples
+            self._recorder.add_loss(samples, loss)
             entry["loss"] += (loss - entry["loss"]) * samples / entry["samples"]
 
 

@@ -13,6 +13,7 @@ from downpour import _export, _fit, _native
 from downpour._base import _check, _gpu
 from downpour._base._signals import is_failure
 from downpour._evaluation import _evaluate, _retrieval
+from downpour._evaluation._history import History
 from downpour._evaluation._progressive import ProgressiveValidation
 from downpour._evaluation._report import Report
 from downpour._training._compiled import CompileSource
@@ -33,6 +34,7 @@ from downpour._training._rejected_keys import RejectedKeys
 from downpour._training._table import Table
 from downpour._training._trainer import TrainerSupport
 from downpour._training._worker import Worker
+from downpour.callbacks import Callback
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema, SchemaSource
@@ -290,8 +292,9 @@ class Job:
         precision: PrecisionSource = None,
         device: torch.device | str | int | None = None,
         compile: CompileSource = False,
+        callbacks: Iterable[Callback] = (),
         **options: object,
-    ) -> _fit.History:
+    ) -> History:
         """Trains a model with the plain loop over `loader` (docs/guides/models.md).
 
         Every worker makes the same call, and a restarted program resumes. To choose the update
@@ -326,6 +329,8 @@ class Job:
                 their forward and backward passes as one CUDA graph. "cudagraphs" does only the
                 latter, and another backend of `torch.compile` only the former. A model that allows
                 no single graph gets a `RuntimeWarning` (docs/reference/gpus.md#compiled-steps).
+            callbacks: Objects that get the metrics on the chief, such as
+                `downpour.callbacks.TensorBoard()` (docs/guides/results.md).
             **options: Arguments of `loader`, such as `epochs` and `batch_size`. The default batch
                 size is 1,024. For small data, it is halved until an epoch has 32 steps, down to 32.
 
@@ -360,6 +365,7 @@ class Job:
             precision,
             device,
             compile,
+            callbacks,
             options,
         )
 
@@ -462,7 +468,8 @@ class Job:
             log_dir: A directory of this worker for `metrics.jsonl` and `evaluations.jsonl`.
             log_every: The interval between the lines of `metrics.jsonl`, such as "10s" or "1epoch".
             progress: Whether to draw a progress bar. Default: on the chief, if it has a terminal.
-                When training under `psctl local`, psctl draws the bar instead.
+                Unless this is `False`, the chief also prints a line for each validation. When
+                training under `psctl local`, psctl does both instead.
 
         Raises:
             DataError: During iteration, if a file is missing or does not match the schema, or if a

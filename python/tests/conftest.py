@@ -8,8 +8,10 @@ import sys
 import uuid
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from types import ModuleType
 
+import browsers
 import devices
 import mlflow_server
 import pytest
@@ -113,6 +115,12 @@ def job(cluster: downpour.Cluster) -> Iterator[downpour.Job]:
         yield job
     if name in cluster.jobs():
         cluster.delete_job(name)
+
+
+@pytest.fixture
+def browser(tmp_path: Path) -> Iterator[browsers.Browser]:
+    with browsers.chromium(tmp_path) as browser:
+        yield browser
 
 
 @pytest.fixture(scope="session")

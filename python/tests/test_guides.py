@@ -40,6 +40,7 @@ SLOW = (
     "guides/elastic-workers.md",
     "guides/gpus.md",
     "guides/hyperparameters.md",
+    "guides/results.md",
     "guides/resume.md",
     "guides/rows-on-disk.md",
     "guides/serving.md",

@@ -1,9 +1,14 @@
 """The results of `job.evaluate` and `job.fit` as tables, DataFrames and web pages."""
 
 import json
+import logging
 import pickle
 
+import numpy as np
 import pytest
+import torch
+from browsers import needs
+from support import SCHEMA, Net, in_two_workers, write_clicks
 
 import downpour
 
@@ -58,3 +63,104 @@ def test_report_has_a_column_for_each_label_or_baseline():
     frame = downpour.Report(samples=5, labels=labels, **labels["click"], **ranked).to_pandas()
     assert frame["buy"].dropna().to_dict() == {"rmse": 2.0}
     assert frame["click"].to_dict() == labels["click"] | ranked
+
+
+def test_calibration_curve_and_baseline_match_numpy(job, tmp_path):
+    clicks = write_clicks(tmp_path / "clicks.parquet")
+    job.fit(Net(), clicks, SCHEMA)
+    labels = torch.cat([batch.labels for batch in job.loader(clicks, train=False)]).numpy()
+    # The bins are narrower than the distance between these logits, so the tenths are exact.
+    report = job.evaluate(clicks, predict=lambda batch: batch.numbers[:, 0] / 25 - 16)
+    tenths = (1 / (1 + np.exp(16 - np.arange(800) / 25))).reshape(10, 80)
+    curve = report["calibration_curve"]
+    assert [point["weight"] for point in curve] == [80] * 10
+    assert [point["prediction"] for point in curve] == pytest.approx(tenths.mean(1), rel=1e-5)
+    assert [point["label"] for point in curve] == pytest.approx(labels.reshape(10, 80).mean(1))
+    mean = labels.mean()
+    constant = report.to_pandas()["constant"]
+    logloss = -np.log(np.where(labels == 1, mean, 1 - mean)).mean()
+    expected = [logloss, labels.std(), max(mean, 1 - mean)]
+    assert constant[["logloss", "rmse", "accuracy"]].tolist() == pytest.approx(expected, rel=1e-5)
+
+
+def test_chief_prints_the_validations_of_all_workers(cluster, job, tmp_path, capsys):
+    clicks = write_clicks(tmp_path / "clicks.parquet")
+    options = {"epochs": 3, "batch_size": 100, "validation": clicks}
+
+    def work(job, barrier):
+        # With callbacks, the other worker cannot begin before the chief.
+        return job.fit(Net(), clicks, SCHEMA, callbacks=[downpour.callbacks.Callback()], **options)
+
+    history, other = in_two_workers(cluster, job, work)
+    validations = sorted(history["validation"] + other["validation"], key=lambda one: one["epoch"])
+    table = history.to_pandas()
+    assert table[["epoch", "step"]].values.tolist() == [[1, 8], [2, 16], [3, 24]]
+    assert sorted(table["auc"]) == pytest.approx(sorted(one["auc"] for one in validations))
+    lines = [line for line in capsys.readouterr().err.splitlines() if ": validation " in line]
+    for line, row in zip(lines, table.itertuples(), strict=True):
+        start = f"{job.name}: validation {row.epoch}, epoch {row.epoch}, step {row.step}"
+        assert line.startswith(f"{start}: auc {row.auc:.4f}, logloss {row.logloss:.4f}")
+    assert str(history).split()[:5] == ["epoch", "step", "loss", "auc", "logloss"]
+    assert json.loads(json.dumps(history)) == history == pickle.loads(pickle.dumps(history))
+
+
+def test_long_history_prints_its_ends_and_its_best_row(job, tmp_path, capsys):
+    clicks = write_clicks(tmp_path / "clicks.parquet", rows=10)
+    losses = (abs(epoch - 7.0) for epoch in range(1, 15))
+    validation = downpour.Validation(lambda: {"loss": next(losses)}, monitor="loss:min")
+    history = job.fit(Net(), clicks, SCHEMA, epochs=14, validation=validation, progress=False)
+    assert capsys.readouterr().err == ""
+    header, *rows, best = str(history).splitlines()
+    assert header.split() == ["epoch", "step", "loss", "validation/loss"]
+    assert " ".join(row.split()[0] for row in rows) == "1 2 3 4 ... 7 ... 11 12 13 14"
+    assert best == "best loss: 0.0000 at epoch 7"
+    trained = [epoch["loss"] for epoch in history["train"]]
+    assert history.to_pandas()["loss"].tolist() == pytest.approx(trained)
+
+
+def test_local_cluster_prints_the_address_of_its_dashboard(capsys):
+    with downpour.connect() as cluster:
+        assert capsys.readouterr().err == f"dashboard: {cluster.dashboard}\n"
+
+
+@pytest.mark.full
+@needs("chromedriver", "chromium-driver")
+def test_page_of_a_run_shows_everything_without_a_network(job, tmp_path, browser):
+    clicks = write_clicks(tmp_path / "clicks.parquet")
+
+    def validate():
+        logging.getLogger("downpour").warning("<script>the data is odd; check it")
+        return job.evaluate(clicks)
+
+    options = {"batch_size": 50, "log_every": "4steps", "validation": downpour.Validation(validate)}
+    history = job.fit(Net(), clicks, SCHEMA, epochs=3, **options)
+    report = job.evaluate(clicks)
+    rows = len(job.table("t").to_numpy()[0])
+    job.close()
+    report["slices"] = SLICES
+    history.to_html(tmp_path / "run.html", report)
+    history.to_html(tmp_path / "validation.html")
+    report.to_html(tmp_path / "evaluation.html")
+
+    def texts(selector):
+        found = f"Array.from(document.querySelectorAll({selector!r}))"
+        return browser.evaluate(f"{found}.map(element => element.textContent)")
+
+    for page, headings in {
+        "evaluation": "Warnings, Metrics, Calibration, Slices",
+        "validation": "Warnings, Curves, Validation 3, Calibration, Tables, Bottleneck",
+        "run": "Warnings, Curves, Evaluation, Calibration, Slices, Tables, Bottleneck",
+    }.items():
+        browser.open((tmp_path / f"{page}.html").as_uri())
+        assert ", ".join(texts("h2")) == headings
+        assert texts("script, link, img, b") == browser.errors() == []
+    assert texts("li").count("<script>the data is odd; check it") == 1
+    assert {f"{report['auc']:.4f}", "0.5000", str(rows)} <= set(texts("td"))
+    assert {"<b>$x$ & $", "constant", "waiting for servers"} <= set(texts("svg text"))
+    assert any("To train faster, " in text for text in texts("p"))
+    for width in (1400, 400):
+        size = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
+        browser.emulate("setDeviceMetricsOverride", **size)
+        assert browser.evaluate("document.documentElement.scrollWidth") <= width
+        heights = "Array.from(document.querySelectorAll('svg'), svg => svg.clientHeight)"
+        assert [height > 80 for height in browser.evaluate(heights)] == [True] * 8

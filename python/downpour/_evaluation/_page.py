@@ -49,7 +49,7 @@ figcaption { font-weight: 600; }
 svg { width: 100%; height: auto; }
 table { display: block; overflow: auto; max-height: 32rem; margin: 1rem 0;
   border-collapse: collapse; font-variant-numeric: tabular-nums; }
-th, td { padding: 0.2rem 0.8rem; border-bottom: 1px solid #e5e7eb; white-space: nowrap; }
+th, td { padding: 0.2rem 0.6rem; border-bottom: 1px solid #e5e7eb; white-space: nowrap; }
 .warnings { padding: 0; list-style: none; }
 .warnings li { margin: 0.5rem 0; padding: 0.5rem 1rem; border-left: 4px solid #d97706;
   background: #fffbeb; }

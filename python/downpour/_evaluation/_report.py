@@ -107,8 +107,9 @@ class Report(dict[str, Any]):
         It requires the `report` extra.
         """
         page = Page("Evaluation")
-        page.warnings(self.get("warnings", []))
-        ReportView(self).draw(page, "Metrics")
+        view = ReportView(self)
+        page.warnings(view.warnings())
+        view.draw(page, "Metrics")
         page.write(path)
 
     def __repr__(self) -> str:
@@ -142,6 +143,9 @@ class ReportView:
                 for name in names[:1]:
                     self._draw_slices(page, column, name)
             page.add(_slice_grid(slices, names))
+
+    def warnings(self) -> list[str]:
+        return list(self._report.get("warnings", ()))
 
     def slices(self) -> list[Slice]:
         return list(self._report.get("slices", ()))
@@ -209,7 +213,7 @@ class ReportView:
             blocks += ["", _slice_grid(slices[:_PRINTED_SLICES_MAX], names)]
             if len(slices) > _PRINTED_SLICES_MAX:
                 blocks.append(f'to_pandas("slices") has all {len(slices):,} slices')
-        return blocks + [f"warning: {message}" for message in self._report.get("warnings", ())]
+        return blocks + [f"warning: {message}" for message in self.warnings()]
 
     def _draw_calibration(self, page: Page) -> None:
         points = self._report["calibration_curve"]

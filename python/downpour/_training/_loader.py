@@ -20,6 +20,7 @@ from downpour._training import _dispatch
 from downpour._training._dispatch import Leader
 from downpour._training._group_owner import GroupOwner
 from downpour._training._look_ahead import Events, Postponed, batches_of
+from downpour._training._metric_events import EventFeed
 from downpour._training._model import AttachedModel
 from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
 from downpour._training._session import Loop
@@ -164,6 +165,8 @@ class LoaderOptions:
     sampled: bool = False
     #: Whether a training loop helps with the validations of other workers.
     assists: bool = False
+    #: Whether other workers let the chief begin even their first training loop.
+    awaits_chief: bool = False
     #: The size of the pieces in which a batch is tried after it has failed twice.
     smallest_batch: int = 1
     #: If set, the batch size of small data is halved down to this.
@@ -298,6 +301,7 @@ class Loader:
         self.on_validated: Callable[[Mapping[str, object]], None] = lambda metrics: None
         #: Returns the context in which a validation runs.
         self.validating: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.metric_events = EventFeed(worker.session, options.progress)
         self.source = source
         self.options = options
         self.train = options.train
@@ -591,9 +595,13 @@ class Loader:
                 move = None if device is None else partial(move_floats, batch, device)
                 waited_s = _device.waited_s()
                 step.load(event, trains, move)
+                if trains:
+                    self.metric_events.deliver()
                 yield batch
                 device_waits.seconds += _device.waited_s() - waited_s
             end = self._end = event
+            if trains:
+                self.metric_events.deliver()
             bar.update(max((bar.total or 0) - bar.n, 0) * (not end.has_stopped_early))
         except GeneratorExit:
             # The model may have failed on that batch, and so would each conversion and check.
