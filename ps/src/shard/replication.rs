@@ -165,6 +165,9 @@ impl Shard {
         if let Some(acked) = &mut position.acked {
             *acked = ack.last.max(*acked);
             let acked = *acked;
+            // After a rewind, the replica may have more than was sent again. The log is trimmed up
+            // to there.
+            position.sent = position.sent.max(acked);
             if let Role::Primary(set) = &mut self.role
                 && let Some(learner) = set.learner.as_mut().filter(|one| one.server() == replica)
             {

@@ -159,7 +159,7 @@ impl Cold {
     }
 
     /// Returns a row's share of a segment, including the end that is too short for another row.
-    fn slot_bytes(&self) -> usize {
+    pub(crate) fn slot_bytes(&self) -> usize {
         self.disk.segment_bytes() / self.capacity()
     }
 

@@ -147,6 +147,9 @@ fn item_set_storage(owner: &Variable) -> Storage {
     Storage { precision: RowFormat::F32, expire_after, max_rows, max_bytes: None, ..storage }
 }
 
+/// Wider rows stay in a server's memory (docs/reference/storage.md#rows-on-disk).
+const COLD_ROW_BYTES_MAX: f64 = 65_536.0;
+
 /// Fails if larger rows might exceed the limits of a server, which cannot refuse the change.
 /// Servers report only the size of entire shards, so all rows are assumed to grow alike.
 fn check_memory(
@@ -159,8 +162,12 @@ fn check_memory(
     };
     let growth =
         changes.iter().map(|(old, new)| row_bytes(new) / row_bytes(old) - 1.0).fold(0.0, f64::max);
+    let can_spill = |(old, new): &(Variable, Variable)| {
+        row_bytes(new) <= row_bytes(old).max(COLD_ROW_BYTES_MAX)
+    };
     for v1::NodeStatus { server, load } in loads {
         let (Some(server), Some(load)) = (server, load) else { continue };
+        let disk = load.disk.filter(|_| changes.iter().all(can_spill));
         let is_hosted = |report: &&v1::ShardReport| {
             let route = view.route(ShardId(report.shard));
             route.is_some_and(|route| route.in_sync.iter().any(|one| one.node.0 == server.node))
@@ -168,9 +175,9 @@ fn check_memory(
         let hosted: u64 = reports.iter().filter(is_hosted).map(|report| report.bytes).sum();
         let more = (hosted as f64 * growth) as u64;
         let free_memory = load.memory_limit.saturating_sub(load.memory_bytes);
-        let free_disk = load.disk.map_or(0, |disk| disk.free_bytes);
+        let free_disk = disk.map_or(0, |disk| disk.free_bytes);
         if load.memory_limit > 0 && more > free_memory.saturating_add(free_disk) {
-            let limit = if load.disk.is_some() { "disk" } else { "memory" };
+            let limit = if disk.is_some() { "disk" } else { "memory" };
             let problem = format!(
                 "the larger rows need up to {} MiB more on node {}, which would exceed its {limit} \
                  limit; add servers, or choose an optimizer with less state or a lower precision",

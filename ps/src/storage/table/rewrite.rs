@@ -63,8 +63,9 @@ pub(super) struct Rewrite {
     damage: Damage,
     hot: Arena,
     cold: Pins,
-    /// The size of the `cold` rows, which still count as live on the disk.
-    cold_bytes: usize,
+    /// The number of `cold` rows, which still count as live on the disk, and the space of each.
+    cold_rows: usize,
+    slot_bytes: usize,
     /// The memory that the new rows may take, which is what the old hot ones had.
     hot_bytes_max: usize,
 }
@@ -78,7 +79,7 @@ impl Rewrite {
 
 impl Drop for Rewrite {
     fn drop(&mut self) {
-        self.disk.remove_live_bytes(self.cold_bytes);
+        self.disk.remove_live_bytes(self.cold_rows * self.slot_bytes);
     }
 }
 
@@ -98,13 +99,15 @@ impl Table {
                 return hot.drain(|old| _ = self.add_converted(old, &[conversion], &mut scratch));
             }
         };
-        let cold_bytes = cold.as_ref().map_or(0, |cold| cold.len() * hot.row_bytes());
-        disk.add_live_bytes(cold_bytes);
+        let cold_rows = cold.as_ref().map_or(0, |cold| cold.len());
+        let slot_bytes = cold.as_ref().map_or(0, |cold| cold.slot_bytes());
+        disk.add_live_bytes(cold_rows * slot_bytes);
         let earlier_bytes_max = earlier.map_or(0, |earlier| earlier.hot_bytes_max);
         self.rewrites.push(Rewrite {
             conversions: vec![conversion],
             cold: cold.map_or_else(|| Pins::new(&damage, 1), |cold| cold.pin(|_| true)),
-            cold_bytes,
+            cold_rows,
+            slot_bytes,
             hot_bytes_max: earlier_bytes_max.max(hot.len() * hot.row_bytes()),
             disk,
             damage,
@@ -120,7 +123,7 @@ impl Table {
     /// Rewrites the next rows, which waits for the disk.
     pub(crate) fn continue_rewrite(&mut self) {
         let Some(mut rewrite) = self.rewrites.pop() else { return };
-        let Rewrite { conversions, disk, damage, hot, cold, cold_bytes, hot_bytes_max } =
+        let Rewrite { conversions, disk, damage, hot, cold, cold_rows, slot_bytes, hot_bytes_max } =
             &mut rewrite;
         let hot_rows_max = *hot_bytes_max / self.arena.row_bytes();
         let mut scratch = Scratch::default();
@@ -140,14 +143,14 @@ impl Table {
             hot.swap_remove(last);
         }
         if hot.len() == 0 {
-            let mut bytes = 0;
+            let mut rows = 0;
             cold.load(STEP_BYTES);
             while cold.pop(|old| {
-                bytes += size_of_val(old);
+                rows += 1;
                 add(old, true);
             }) {}
-            disk.remove_live_bytes(bytes);
-            *cold_bytes -= bytes;
+            disk.remove_live_bytes(rows * *slot_bytes);
+            *cold_rows -= rows;
         }
         if hot.len() > 0 || !cold.is_empty() {
             self.rewrites.push(rewrite);
