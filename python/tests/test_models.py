@@ -121,7 +121,8 @@ def test_model_trains_resumes_exports_and_serves(cluster, job, data, tmp_path, n
     torch.testing.assert_close(served(tmp_path, name), expected, atol=1e-5, rtol=1e-4)
     # Some runtimes narrow 64-bit keys without an error.
     network = json.loads((tmp_path / "model/features.json").read_text())["onnx"]
-    assert {entry["kind"] for entry in network["inputs"]} <= {"rows", "numbers", "lengths"}
+    kinds = {"rows", "numbers", "missing_numbers", "lengths"}
+    assert {entry["kind"] for entry in network["inputs"]} <= kinds
     assert "ids" not in network
 
     if "score" in expected:
@@ -172,9 +173,10 @@ def test_deepfm_sums_the_products_of_all_pairs(job, data):
     [batch] = downpour.Dataset(data, schema)
     rows = [torch.tensor(job.table(name).read(batch[name])) for name in ("user", "item", "click")]
     vectors = [row[:, 1:] for row in rows]
-    expected = sum(row[:, 0] for row in rows) + batch.numbers @ model.number_weights
+    numbers = model.numbers(batch)
+    expected = sum(row[:, 0] for row in rows) + numbers @ model.number_weights
     expected += sum((left * right).sum(1) for left, right in itertools.combinations(vectors, 2))
-    expected += model.deep(torch.cat([*vectors, batch.numbers], 1))[:, 0]
+    expected += model.deep(torch.cat([*vectors, numbers], 1))[:, 0]
     torch.testing.assert_close(results(model, data), expected)
 
 

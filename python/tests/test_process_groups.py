@@ -824,3 +824,29 @@ def store_after_a_warning(cluster, name, warned):
 def test_rank_0_says_why_it_waits_for_shards(ranks, name, tmp_path):
     ranks.run(store_after_a_warning, name, tmp_path / "warned")
     assert "waits for the other ranks' shards" in (tmp_path / "warned").read_text()
+
+
+def fit_numbers_and_text(cluster, name, wrapper):
+    frame = pd.DataFrame(clicks(100))
+    frame.loc[frame["item"] == 3, "price"] = None
+    frame["title"] = frame["item"].astype(str)
+    schema = CLICKS | {"passthrough": [{"column": "title"}]}
+    model = downpour.models.DLRM(schema, hidden=[4])
+    wrapped = wrap(model, wrapper)
+
+    def loss(batch):
+        assert batch.passthrough("title") == list(map(str, batch["item"].tolist()))
+        assert batch.missing_numbers[:, 0].bool().equal(batch["item"] == 3)
+        return loss_of(wrapped, batch)
+
+    with cluster.job(name, shards=2) as job:
+        job.optimizer(wrapped, dense=torch.optim.Adam(wrapped.parameters()))
+        job.fit(wrapped, frame, schema, batch_size=16, loss=loss)
+    expected = downpour.nn.NumberEncoder(schema)
+    expected.fit(frame[["price"]].to_numpy())
+    torch.testing.assert_close(model.numbers.statistics, expected.statistics)
+
+
+@pytest.mark.parametrize("wrapper", FSDP_FIRST)
+def test_all_ranks_get_quantiles_flags_and_text(ranks, name, wrapper):
+    ranks.run(fit_numbers_and_text, name, wrapper)

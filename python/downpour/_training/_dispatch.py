@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from downpour import _native
 from downpour._base._device import Floats
 from downpour._training._group_owner import GroupOwner
+from downpour._training._number_statistics import Sample
 from downpour._training._process_group import OutOfStepError
 from downpour._training._session import Session
 from downpour.data._keys import Keys
@@ -149,7 +150,7 @@ def _portable(error: Exception) -> Exception:
         return DownpourError(f"the loader of rank 0 has failed: {error!r}")
 
 
-def follow(group: GroupOwner) -> Generator[Start | Part | End, None, None]:
+def follow(group: GroupOwner) -> Generator[Start | Sample | Part | End, None, None]:
     """Yields what rank 0 sends to another rank during one iteration over a loader."""
     native = group.native
     native.end_steps()
@@ -169,7 +170,7 @@ def follow(group: GroupOwner) -> Generator[Start | Part | End, None, None]:
                 group.is_counted_by_leader = True
                 group.is_idle = message.is_copy
                 yield message
-            elif isinstance(message, Start):
+            elif isinstance(message, Start | Sample):
                 yield message
     except GeneratorExit:
         # The batches of rank 0 return to the job.

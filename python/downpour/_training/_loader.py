@@ -22,6 +22,7 @@ from downpour._training._group_owner import GroupOwner
 from downpour._training._look_ahead import Events, Postponed, batches_of
 from downpour._training._metric_events import EventFeed
 from downpour._training._model import AttachedModel
+from downpour._training._number_statistics import NumberStatistics, Sample
 from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
 from downpour._training._session import Loop
 from downpour._training._worker import Worker
@@ -311,6 +312,8 @@ class Loader:
         self._validation_data: dict[tuple[str, ...], _native.Paths] = {}
         #: The versions of the Delta tables in the first iteration, which later ones keep.
         self._versions: list[int] = []
+        #: The data of the iteration that is starting.
+        self._paths: _native.Paths | None = None
         self._loop: Loop | None = None
         self._progressive: StreamScorer | None = None
         self._end: _native.LoopEnd | None = None
@@ -460,6 +463,7 @@ class Loader:
         self.schema = Schema(self.schema.native.with_list_lengths(paths))
         loop = _native.Loop(job, paths, self.schema.native, asdict(options), self._look_ahead)
         self._versions = paths.versions()
+        self._paths = paths
         return loop
 
     def __iter__(self) -> Generator[Batch, None, None]:
@@ -491,7 +495,10 @@ class Loader:
                     self._check_model(model)
                     self._worker.training_source = self.source
                     model.loader_device = self.options.device
+                    statistics = NumberStatistics(model.module, self.schema)
                     longest = 0
+                elif isinstance(message, Sample):
+                    statistics.apply(message)
                 elif isinstance(message, _dispatch.Part):
                     columns = message.columns()
                     batch = self._batch(columns, message.number, message)
@@ -547,6 +554,11 @@ class Loader:
             self._progressive = self._new_scorer(model, self.schema, loop)
         on_wait = None if leader is None else leader.on_wait
         device_waits = _DeviceWaits(model)
+        statistics = None
+        paths, self._paths = self._paths, None
+        if trains and paths is not None:
+            is_stream = isinstance(self.source, Stream)
+            statistics = NumberStatistics(model.module, self.schema, paths, is_stream)
         try:
             if leader is not None:
                 leader.send(_dispatch.Start(self.schema.spec, self.batch_size))
@@ -579,6 +591,8 @@ class Loader:
                     loop.native.withhold_batch()
                     continue
                 starts_over = False
+                if statistics and leader is not None and (sample := statistics.update(columns)):
+                    leader.send(sample)
                 part = None if leader is None else leader.divide(event, smallest)
                 columns = columns if part is None else part.columns()
                 batch = self._batch(columns, event.number, part)
@@ -597,6 +611,8 @@ class Loader:
                 step.load(event, trains, move)
                 if trains:
                     self.metric_events.deliver()
+                if statistics and leader is None:
+                    statistics.update(columns)
                 yield batch
                 device_waits.seconds += _device.waited_s() - waited_s
             end = self._end = event

@@ -225,6 +225,11 @@ class Batch:
                 return moved.original
         return tensor.detach().cpu()
 
+    def host_numbers(self) -> Floats:
+        """Returns a copy of `numbers` as an array, with NaN for each missing number."""
+        is_missing = self.on_host(self.missing_numbers).bool().numpy()
+        return np.where(is_missing, np.float32(np.nan), self.on_host(self.numbers).float().numpy())
+
     def ids(self, names: Sequence[str] | None = None) -> Tensor:
         """Stacks `batch[name]` of single-valued features into shape `[batch, features]`.
 

@@ -116,9 +116,7 @@ class Inputs:
         numbers = {}
         wanted = [name for name in set(batch.number_names) if names is None or name in names]
         if wanted:
-            matrix = batch.on_host(batch.numbers).float().numpy()
-            is_missing = batch.on_host(batch.missing_numbers).bool().numpy()
-            matrix = np.where(is_missing, np.float32(np.nan), matrix)
+            matrix = batch.host_numbers()
             columns = np.array(batch.number_names)
             numbers = {name: matrix[:, columns == name] for name in wanted}
         parallel = {

@@ -9,14 +9,17 @@ from downpour.models._layers import (
     like_labels,
     mlp,
     normalizes,
-    numbers,
     output_widths,
     pooled_tables,
 )
+from downpour.nn import NumberEncoder
 
 
 class DCNv2(nn.Module):
     """A cross network, whose layers compute `x0 * (W x + b) + x`, and an MLP.
+
+    The cross network gets the values of the numbers, and the MLP also their flags and pieces (see
+    `downpour.nn.NumberEncoder`).
 
     Source: Wang et al., "DCN V2: Improved Deep & Cross Network and Practical Lessons for Web-scale
     Learning to Rank Systems", WWW 2021.
@@ -59,24 +62,33 @@ class DCNv2(nn.Module):
         self.signature = Signature.ranker(schema)
         self.stacked = stacked
         self.tables = pooled_tables(schema)
-        width = self.tables.output_dim + len(schema.numbers)
+        self.numbers = NumberEncoder(schema)
+        width = self.tables.output_dim + self.numbers.input_dim
         self.cross = nn.ModuleList(
             nn.Linear(width, width)
             if rank is None
             else nn.Sequential(nn.Linear(width, rank, bias=False), nn.Linear(rank, width))
             for _ in range(cross_layers)
         )
-        self.deep = mlp(width, hidden, dropout=dropout, batch_norm=normalizes(schema, batch_norm))
-        deep_width = hidden[-1] if hidden else width
+        all_width = self.tables.output_dim + self.numbers.output_dim
+        self.deep = mlp(
+            all_width, hidden, dropout=dropout, batch_norm=normalizes(schema, batch_norm)
+        )
+        deep_width = hidden[-1] if hidden else all_width
         self.top = nn.Linear(
             deep_width if stacked else width + deep_width, sum(output_widths(schema))
         )
 
     def forward(self, batch: Batch) -> Tensor:
         rows = self.tables(batch.sparse).values()
-        inputs = torch.cat([rows, numbers(self.schema, batch).to(rows.dtype)], 1)
+        numbers = self.numbers(batch).to(rows.dtype)
+        # The cost of a cross layer grows with the square of its width, so it gets only the values.
+        inputs = torch.cat([rows, numbers[:, : self.numbers.input_dim]], 1)
         crossed = inputs  # [batch, width]
         for layer in self.cross:
             crossed = inputs * layer(crossed) + crossed
-        last = self.deep(crossed) if self.stacked else torch.cat([crossed, self.deep(inputs)], 1)
+        if self.stacked:
+            last = self.deep(torch.cat([crossed, numbers[:, self.numbers.input_dim :]], 1))
+        else:
+            last = torch.cat([crossed, self.deep(torch.cat([rows, numbers], 1))], 1)
         return like_labels(self.top(last))

@@ -10,9 +10,9 @@ from downpour.models._layers import (
     like_labels,
     mlp,
     normalizes,
-    numbers,
     pooled_tables,
 )
+from downpour.nn import NumberEncoder
 
 
 class DeepFM(nn.Module):
@@ -68,13 +68,14 @@ class DeepFM(nn.Module):
         self.dim = common_dim(schema, dim)
         [self.outputs] = schema.output_widths
         self.tables = pooled_tables(schema, dim=self.outputs + self.dim)
-        self.number_weights = nn.Parameter(torch.zeros(len(schema.numbers) * self.outputs))
+        self.numbers = NumberEncoder(schema)
+        self.number_weights = nn.Parameter(torch.zeros(self.numbers.output_dim * self.outputs))
         # The softmax would cancel a term that all classes share.
         self.pair_weights = (
             nn.Linear(self.dim, self.outputs, bias=False) if schema.classes else None
         )
         self.deep = mlp(
-            len(schema.features) * self.dim + len(schema.numbers),
+            len(schema.features) * self.dim + self.numbers.output_dim,
             hidden,
             self.outputs,
             dropout,
@@ -85,7 +86,7 @@ class DeepFM(nn.Module):
         rows: Tensor = (
             self.tables(batch.sparse).values().unflatten(1, (-1, self.outputs + self.dim))
         )
-        dense = numbers(self.schema, batch).to(rows.dtype)
+        dense = self.numbers(batch).to(rows.dtype)
         linear = rows[..., : self.outputs].sum(1)  # [batch, outputs]
         if self.schema.numbers:
             linear = linear + (dense.unsqueeze(1) * self.number_weights.view(self.outputs, -1)).sum(

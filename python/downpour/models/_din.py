@@ -9,11 +9,10 @@ from downpour.models._layers import (
     SchemaSource,
     like_labels,
     mlp,
-    numbers,
     output_widths,
     pooled_tables,
 )
-from downpour.nn import Embedding
+from downpour.nn import Embedding, NumberEncoder
 
 
 class _Standardize(nn.Module):
@@ -102,6 +101,7 @@ class DIN(nn.Module):
         self.signature = Signature.ranker(schema)
         self.histories = _histories(schema, histories)
         self.tables = pooled_tables(schema, exclude=self.histories)
+        self.numbers = NumberEncoder(schema)
         self.sequences = nn.ModuleList()
         self.attention = nn.ModuleList()
         for feature in schema.features:
@@ -109,13 +109,13 @@ class DIN(nn.Module):
                 storage = schema.storage.get(feature.table)
                 self.sequences.append(Embedding(feature.table, feature.dim, storage=storage))
                 self.attention.append(mlp(4 * feature.dim, attention, 1, activation=Dice))
-        width = sum(feature.dim for feature in schema.features) + len(schema.numbers)
+        width = sum(feature.dim for feature in schema.features) + self.numbers.output_dim
         self.top = mlp(width, hidden, sum(output_widths(schema)), dropout, Dice)
 
     def forward(self, batch: Batch) -> Tensor:
         pooled = self.tables(batch.sparse)
         rows = pooled.values()
-        inputs = [rows, numbers(self.schema, batch).to(rows.dtype)]
+        inputs = [rows, self.numbers(batch).to(rows.dtype)]
         for index, (history, candidate) in enumerate(self.histories.items()):
             keys = self.sequences[index](batch[history])  # [batch, max_len, dim]
             query = pooled[candidate].unsqueeze(1).expand_as(keys)

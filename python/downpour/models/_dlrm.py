@@ -9,10 +9,10 @@ from downpour.models._layers import (
     common_dim,
     like_labels,
     mlp,
-    numbers,
     output_widths,
     pooled_tables,
 )
+from downpour.nn import NumberEncoder
 
 
 class DLRM(nn.Module):
@@ -60,7 +60,8 @@ class DLRM(nn.Module):
         self.signature = Signature.ranker(schema)
         self.dim = common_dim(schema, dim)
         self.tables = pooled_tables(schema, dim=self.dim)
-        self.bottom = mlp(len(schema.numbers), [*bottom, self.dim]) if schema.numbers else None
+        self.numbers = NumberEncoder(schema)
+        self.bottom = mlp(self.numbers.output_dim, [*bottom, self.dim]) if schema.numbers else None
         count = len(schema.features) + bool(schema.numbers)
         if count < 2:
             raise ValueError("DLRM multiplies pairs of inputs; add a feature or a number to schema")
@@ -73,7 +74,7 @@ class DLRM(nn.Module):
         rows = self.tables(batch.sparse).values()
         dense = []
         if self.bottom is not None:
-            dense.append(self.bottom(numbers(self.schema, batch).to(rows.dtype)))
+            dense.append(self.bottom(self.numbers(batch).to(rows.dtype)))
         vectors = torch.cat([*dense, rows], 1)
         vectors = vectors.unflatten(1, (-1, self.dim))  # [batch, count, dim]
         products = (vectors @ vectors.transpose(1, 2)).flatten(1)  # [batch, count * count]

@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from downpour import Batch, Schema
+from downpour import Schema
 from downpour.init import Initializer
 from downpour.nn import EmbeddingBagCollection, EmbeddingBagConfig
 
@@ -68,16 +68,6 @@ def like_labels(results: Tensor) -> Tensor:
     """Gives `[batch, 1]` results the shape of `Batch.labels`."""
     # Unlike PyTorch, ONNX refuses to squeeze a dimension that is longer than 1.
     return results.squeeze(1) if results.shape[1] == 1 else results
-
-
-def numbers(schema: Schema, batch: Batch) -> Tensor:
-    """Returns `batch.numbers`, whose width a schema with a list column may not know."""
-    if batch.numbers.shape[1] != len(schema.numbers):
-        raise ValueError(
-            f"the batch has {batch.numbers.shape[1]} numbers, but the model's schema has "
-            f"{len(schema.numbers)}; set `length` for each `number` column that holds lists"
-        )
-    return batch.numbers
 
 
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:

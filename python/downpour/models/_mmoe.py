@@ -8,10 +8,10 @@ from downpour.models._layers import (
     SchemaSource,
     like_labels,
     mlp,
-    numbers,
     output_widths,
     pooled_tables,
 )
+from downpour.nn import NumberEncoder
 
 
 class MMoE(nn.Module):
@@ -58,7 +58,8 @@ class MMoE(nn.Module):
         self.schema = schema = Schema(schema)
         self.signature = Signature.ranker(schema)
         self.tables = pooled_tables(schema)
-        width = self.tables.output_dim + len(schema.numbers)
+        self.numbers = NumberEncoder(schema)
+        width = self.tables.output_dim + self.numbers.output_dim
         tasks = output_widths(schema)
         self.experts = nn.ModuleList(mlp(width, hidden, dropout=dropout) for _ in range(experts))
         self.gates = nn.ModuleList(nn.Linear(width, experts, bias=False) for _ in tasks)
@@ -66,7 +67,7 @@ class MMoE(nn.Module):
 
     def forward(self, batch: Batch) -> Tensor:
         rows = self.tables(batch.sparse).values()
-        inputs = torch.cat([rows, numbers(self.schema, batch).to(rows.dtype)], 1)
+        inputs = torch.cat([rows, self.numbers(batch).to(rows.dtype)], 1)
         experts = torch.stack([expert(inputs) for expert in self.experts], 1)
         results = []
         for gate, tower in zip(self.gates, self.towers, strict=True):

@@ -1,6 +1,5 @@
 from collections.abc import Collection, Sequence
 from functools import partial
-from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -9,8 +8,8 @@ from torch import Tensor, nn
 from downpour import PADDING, Batch, Schema, Signature
 from downpour.init import Normal
 from downpour.models import _sampling
-from downpour.models._layers import SchemaSource, mlp, numbers, pooled_tables, to_device
-from downpour.nn import ItemSet
+from downpour.models._layers import SchemaSource, mlp, pooled_tables, to_device
+from downpour.nn import ItemSet, NumberEncoder
 
 _HIDDEN_DEFAULT = (128,)
 _OUTPUT_DIM_DEFAULT = 64
@@ -30,9 +29,6 @@ def _floats_to_device(tensor: Tensor, device: torch.device) -> Tensor:
 class Tower(nn.Module):
     """Maps the features and numbers of one side to unit vectors."""
 
-    #: The indices of this side's columns in `Batch.numbers`.
-    columns: Tensor
-
     def __init__(
         self,
         schema: Schema,
@@ -43,19 +39,17 @@ class Tower(nn.Module):
     ) -> None:
         super().__init__()
         self.tables = pooled_tables(schema, exclude=exclude, init=init)
-        columns = [index for index, name in enumerate(schema.numbers) if name not in exclude]
-        self.register_buffer("columns", torch.tensor(columns, dtype=torch.int64), persistent=False)
-        width = self.tables.output_dim + len(columns)
+        self.numbers = NumberEncoder(schema, set(schema.numbers) - set(exclude))
+        width = self.tables.output_dim + self.numbers.output_dim
         if hidden is None and _id_dim(schema, exclude):
             self.mlp = mlp(width, (), None if width == output_dim else output_dim)
         else:
             self.mlp = mlp(width, _HIDDEN_DEFAULT if hidden is None else hidden, output_dim)
 
-    def forward(self, sparse: Any, dense: Tensor) -> Tensor:
-        inputs = self.tables(sparse).values()
-        if len(self.columns):
-            own = to_device(dense, inputs.device).index_select(1, self.columns)
-            inputs = torch.cat([inputs, own.to(inputs)], 1)
+    def forward(self, batch: Batch) -> Tensor:
+        inputs = self.tables(batch.sparse).values()
+        if self.numbers.output_dim:
+            inputs = torch.cat([inputs, self.numbers(batch).to(inputs.dtype)], 1)
         return F.normalize(self.mlp(inputs), dim=1)
 
 
@@ -133,17 +127,16 @@ class TwoTower(nn.Module):
         self.item = Tower(schema, user, hidden, output_dim, init)
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
-        dense = numbers(self.schema, batch)
         if self.training:
             self.item_set.observe(batch)
         return {
-            "user": self.user(batch.sparse, dense) / self.temperature,
+            "user": self.user(batch) / self.temperature,
             "item": self.item_vectors(batch),
         }
 
     def item_vectors(self, batch: Batch) -> Tensor:
         """Returns only the `[batch, output_dim]` vectors of the items."""
-        vectors: Tensor = self.item(batch.sparse, batch.numbers)
+        vectors: Tensor = self.item(batch)
         return vectors
 
     def training_loss(self, batch: Batch) -> Tensor:
@@ -156,7 +149,7 @@ class TwoTower(nn.Module):
         if self.uniform_negatives:
             drawn, rate = self.item_set.sample(self.uniform_negatives)
             keys = torch.cat([keys, drawn[self.item_feature]])
-            if drawn.sparse.weights_or_none() is not None:
+            if self.item.numbers.output_dim or drawn.sparse.weights_or_none() is not None:
                 drawn = drawn.map(partial(_floats_to_device, device=items.device))
             items = torch.cat([items, self.item_vectors(drawn)])
         offsets = torch.where(keys == PADDING, -1e9, 0.0)

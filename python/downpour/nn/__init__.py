@@ -33,6 +33,7 @@ from downpour.nn._batch_rows import Request
 from downpour.nn._interception import interceptable
 from downpour.nn._items import ItemSet
 from downpour.nn._jagged import Jagged, JaggedFeatures, KeyedTensor, check_offsets, check_weights
+from downpour.nn._numbers import NumberEncoder
 from downpour.nn._pool import pool
 from downpour.nn._rows import EmbeddingModule, Found, InitialRows, NormLimit, TableDefinition
 from downpour.nn._weight import TableWeight, reject_write
@@ -44,6 +45,7 @@ __all__ = [
     "EmbeddingBagConfig",
     "ItemSet",
     "KeyedTensor",
+    "NumberEncoder",
 ]
 
 # A program may move its model to "cuda" before it connects.

@@ -1,0 +1,194 @@
+"""Encodes a batch's numbers by their quantiles (docs/reference/schema.md#numbers-in-a-model)."""
+
+from collections.abc import Collection
+
+import numpy as np
+import torch
+from numpy.typing import ArrayLike, NDArray
+from torch import Tensor
+
+from downpour._base._device import Floats
+from downpour.data._batch import Batch
+from downpour.data._schema import Schema, SchemaSource
+
+_PIECES = 8
+#: Statistics from fewer rows are replaced when more rows arrive.
+_ROWS_MIN = 256
+#: The number of rows that marks final statistics. It leaves room for the rounding of a mean.
+_FINAL = 2 * _ROWS_MIN
+#: The share of the values at each end that the statistics treat as outliers. It is at least one.
+_TRIMMED = 0.001
+#: The largest magnitude of a standardized value.
+_VALUE_MAX = 6.0
+#: The limit of all statistics. No `float32` overflows if one this large is subtracted from it.
+_STATISTIC_MAX = 1e30
+
+# The columns of `NumberEncoder.statistics`. Each of the last three is the first of `_PIECES`.
+_ROWS, _MEAN, _SCALE, _STARTS = range(4)
+_SLOPES = _STARTS + _PIECES
+_OFFSETS = _SLOPES + _PIECES
+_COLUMNS = _OFFSETS + _PIECES
+_PIECES_OF_NORMAL = [-3.0, -1.15, -0.67, -0.32, 0.0, 0.32, 0.67, 1.15, 3.0]
+
+
+class NumberEncoder(torch.nn.Module):
+    """Turns numbers of any scale into bounded inputs, and marks the missing ones.
+
+    The result has three blocks: each number's standardized value, which is clipped to ±6; a flag
+    for each number, which is 1 if it is missing; and for each number that is not in a list, eight
+    pieces, of which each rises linearly from one quantile to the next. The value and the pieces
+    have a mean of 0, and are 0 for a missing number.
+
+    The quantiles are a buffer, so the job stores them with the weights. `Job.loader` sets them
+    once, from a sample of the training data. With other batches, the first 256 training rows do.
+
+    Source: Gorishniy et al., "On Embeddings for Numerical Features in Tabular Deep Learning",
+    NeurIPS 2022.
+
+    Args:
+        schema: A `Schema`, or its path or dictionary.
+        names: The columns to encode. Default: all numbers of the schema.
+
+    Attributes:
+        input_dim: The number of encoded numbers, and thus the width of the first block.
+        output_dim: The width of the result.
+
+    Shape:
+        - Output: `[batch, output_dim]`, in `float32`.
+
+    Raises:
+        ValueError: A name is not a number of the schema, or a batch has other numbers.
+
+    Examples:
+        >>> encoder = downpour.nn.NumberEncoder({"number": [{"column": "year"}]})
+        >>> frame = {"year": [2020, 2022, None, 2024, 1e30]}
+        >>> [batch] = downpour.Dataset(frame, encoder.schema)
+        >>> inputs = encoder(batch)
+        >>> inputs.shape, inputs[:, 1], bool(inputs.abs().max() <= 6)
+        (torch.Size([5, 10]), tensor([0., 0., 1., 0., 0.]), True)
+    """
+
+    statistics: Tensor
+    _columns: Tensor
+    _scalars: Tensor
+
+    def __init__(self, schema: SchemaSource, names: Collection[str] | None = None) -> None:
+        super().__init__()
+        self.schema = schema = Schema(schema)
+        if unknown := set(names or ()) - set(schema.numbers):
+            raise ValueError(f"names has {sorted(unknown)}, which are not numbers of the schema")
+        self._indices = [
+            index for index, name in enumerate(schema.numbers) if names is None or name in names
+        ]
+        is_element = schema.native.are_list_elements()
+        scalars = [own for own, index in enumerate(self._indices) if not is_element[index]]
+        self.input_dim = len(self._indices)
+        self.output_dim = 2 * self.input_dim + _PIECES * len(scalars)
+        #: Whether a forward pass in training mode calls `observe`. A loader does that by itself.
+        self.observes_batches = self.input_dim > 0
+        self._observed: list[Floats] = []
+        for name, indices in (("_columns", self._indices), ("_scalars", scalars)):
+            self.register_buffer(name, torch.tensor(indices, dtype=torch.int64), persistent=False)
+        unfitted = np.tile(_statistics(np.empty(0), rows=0), (self.input_dim, 1))
+        self.register_buffer("statistics", torch.tensor(unfitted, dtype=torch.float32))
+
+    def is_fitted(self) -> bool:
+        """Returns whether the statistics are final. On a GPU, this waits for the device."""
+        return bool((self.statistics[:, _ROWS] >= _ROWS_MIN).all())
+
+    def fit(self, sample: ArrayLike, *, final: bool = True) -> None:
+        """Takes the statistics that are not final yet from a sample.
+
+        Args:
+            sample: Rows like those of `Batch.numbers`, but with NaN for a missing number.
+            final: If false, a sample of fewer than 256 rows lasts only until a larger one is given.
+        """
+        values = np.asarray(sample, np.float64)
+        self._check_width(values.shape[1])
+        rows = _FINAL if final or len(values) >= _ROWS_MIN else len(values)
+        statistics = self.statistics.to("cpu", torch.float32, copy=True)
+        for own, index in enumerate(self._indices):
+            if len(values) and statistics[own, _ROWS] < min(rows, _ROWS_MIN):
+                column = values[:, index]
+                statistics[own] = torch.from_numpy(_statistics(column[np.isfinite(column)], rows))
+        self.statistics.copy_(statistics)
+
+    def observe(self, rows: Floats) -> bool:
+        """Fits the statistics to all rows given so far. Returns whether they are final."""
+        self._observed.append(rows)
+        self.fit(np.concatenate(self._observed), final=False)
+        if is_fitted := self.is_fitted():
+            self._observed = []
+        return is_fitted
+
+    @torch.compiler.disable
+    def _observe_batch(self, batch: Batch) -> None:
+        self.observes_batches = not self.observe(batch.host_numbers())
+
+    def _check_width(self, width: int) -> None:
+        if width != len(self.schema.numbers):
+            raise ValueError(
+                f"the batch has {width} numbers, but the model's schema has "
+                f"{len(self.schema.numbers)}; set `length` for each `number` column that holds "
+                "lists"
+            )
+
+    def forward(self, batch: Batch) -> Tensor:
+        self._check_width(batch.numbers.shape[1])
+        if not self.input_dim:
+            return batch.numbers[:, :0].float()
+        if self.training and self.observes_batches:
+            self._observe_batch(batch)
+        numbers = batch.numbers.float()
+        flags = batch.missing_numbers.float()
+        if self.input_dim < len(self.schema.numbers):
+            numbers = numbers.index_select(1, self._columns)
+            flags = flags.index_select(1, self._columns)
+        statistics = self.statistics.float()
+        is_present = 1 - flags
+        values = (numbers - statistics[:, _MEAN]) * statistics[:, _SCALE]
+        values = values.clamp(-_VALUE_MAX, _VALUE_MAX) * is_present
+        if not len(self._scalars):
+            return torch.cat([values, flags], 1)
+        if len(self._scalars) < self.input_dim:
+            numbers = numbers.index_select(1, self._scalars)
+            is_present = is_present.index_select(1, self._scalars)
+            statistics = statistics.index_select(0, self._scalars)
+        distances = (
+            numbers.unsqueeze(2) - statistics[:, _STARTS:_SLOPES]
+        )  # [batch, scalars, pieces]
+        pieces = (distances * statistics[:, _SLOPES:_OFFSETS]).clamp(0, 1)
+        pieces = (pieces - statistics[:, _OFFSETS:]) * is_present.unsqueeze(2)
+        return torch.cat([values, flags, pieces.flatten(1)], 1)
+
+
+def _statistics(values: NDArray[np.float64], rows: int) -> NDArray[np.float64]:
+    """Returns a row of `NumberEncoder.statistics` for the values of one number."""
+    values = np.sort(values).clip(-_STATISTIC_MAX, _STATISTIC_MAX)
+    if len(values) > 2:
+        trimmed = max(1, int(_TRIMMED * len(values)))
+        values = values.clip(values[trimmed], values[-1 - trimmed])
+    mean = values.mean() if len(values) else 0.0
+    is_constant = not len(values) or values[0] == values[-1]
+    # Without a spread, only the schema's unit says how far later values may differ.
+    edges = mean + np.array(_PIECES_OF_NORMAL) if is_constant else _edges(values)
+    scale = 1.0 if is_constant else min(1 / values.std(), _STATISTIC_MAX)
+    widths = np.diff(edges)
+    slopes = np.where(widths > 0, 1 / widths.clip(min=1 / _STATISTIC_MAX), 0)
+    typical = values[:, None] if len(values) else mean
+    offsets = np.atleast_2d((typical - edges[:-1]) * slopes).clip(0, 1).mean(0)
+    return np.concatenate([[rows, mean, scale], edges[:-1], slopes, offsets])
+
+
+def _edges(ascending: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Returns the ends of the pieces. A frequent value, such as 0, takes at most one of them."""
+    distinct, counts = np.unique(ascending, return_counts=True)
+    edges = [distinct[0]]
+    start = 1
+    for remaining in range(_PIECES, 1, -1):
+        if start == len(distinct):
+            break
+        totals = counts[start:].cumsum()
+        start += int(np.searchsorted(totals, totals[-1] / remaining)) + 1
+        edges.append(distinct[start - 1])
+    return np.array(edges + [distinct[-1]] * (_PIECES + 1 - len(edges)))
