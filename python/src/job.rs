@@ -52,7 +52,7 @@ pub(crate) struct Shared {
     pub(crate) job: engine::Job,
     stop: CancellationToken,
     tracker: Tracker,
-    metric_events: MetricQueue,
+    pub(crate) metric_events: MetricQueue,
     pub(crate) state: Mutex<StepState>,
     pub(crate) passes: Mutex<Passes>,
 }
@@ -803,7 +803,7 @@ impl Job {
     /// Gives a loop that is closing a short time to emit its last events.
     fn wait_for_last_events(&self, py: Python<'_>) -> PyResult<()> {
         self.0.wait(py, |shared| {
-            drop(shared.state.try_lock_for(ABORT_TIMEOUT));
+            shared.metric_events.wait_for_end();
             Ok(())
         })
     }

@@ -193,6 +193,7 @@ impl Running {
                 }
                 drop(running);
                 if trains {
+                    shared.metric_events.end_loop();
                     if state.is_left_midway() && state.has_finished_the_data() {
                         shared.passes.lock().interrupt();
                     }

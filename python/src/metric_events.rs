@@ -21,6 +21,9 @@ const COUNT_AGE_DIVISOR: u32 = 20;
 /// The longest time for a count that the caller waits for, and for one in the background.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKGROUND_COUNT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a program that stops waits for its loop's last events, and how often it looks.
+const END_TIMEOUT: Duration = Duration::from_secs(3);
+const END_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[pyclass(frozen, get_all, module = "downpour._native")]
 pub(crate) struct MetricEvent {
@@ -44,6 +47,7 @@ struct State {
     started: Option<Instant>,
     /// `None` while a count is running.
     next_count: Option<Instant>,
+    has_loop: bool,
 }
 
 impl State {
@@ -51,7 +55,7 @@ impl State {
         match event {
             events::MetricEvent::LoopStarted(_) => {
                 let now = Some(Instant::now());
-                *self = Self { started: now, next_count: now, ..Self::default() };
+                *self = Self { started: now, next_count: now, has_loop: true, ..Self::default() };
             }
             events::MetricEvent::Stepped { job_steps, .. } => {
                 self.step = self.step.max(*job_steps);
@@ -92,6 +96,20 @@ impl MetricQueue {
 
     pub(crate) fn take(&self) -> Vec<MetricEvent> {
         self.0.lock().events.drain(..).collect()
+    }
+
+    /// Records that the training loop has emitted its last event.
+    pub(crate) fn end_loop(&self) {
+        self.0.lock().has_loop = false;
+    }
+
+    /// Waits a short time for [`MetricQueue::end_loop`]. A loop ends on another thread, and after a
+    /// signal only once the interrupted call has returned.
+    pub(crate) fn wait_for_end(&self) {
+        let started = Instant::now();
+        while self.0.lock().has_loop && started.elapsed() < END_TIMEOUT {
+            std::thread::sleep(END_POLL_INTERVAL);
+        }
     }
 
     /// Counts the rows of the tables. A failure only leaves a gap in their curves.

@@ -154,6 +154,7 @@ def work(phase):
 
     def wait_for_the_stop(model, arguments):
         if phase == "first" and model.training and arguments[0].epoch == 2:
+            Path(f"waiting-{downpour.worker_index()}").touch()
             time.sleep(600)
 
     model = Net()
@@ -237,7 +238,7 @@ def test_three_workers_give_one_curve_across_a_resume(cluster, clicks, tmp_path,
         workers = [start(stack, index, "first") for index in (1, 2)]
         wait_until(lambda: any(tmp_path.glob("joined-*")))
         workers.append(start(stack, 0, "first"))
-        wait_until(lambda: len(validations()) >= 2, 300)
+        wait_until((tmp_path / "waiting-0").exists, 300)
         for worker in workers:
             worker.terminate()
         assert [worker.wait(120) for worker in workers] == [143] * 3
