@@ -183,6 +183,48 @@ def test_the_tasks_of_a_topic_end_between_lists(job, counter, broker):
     assert sorted(read(job, stream)) == lists_of(log)
 
 
+@pytest.mark.full
+def test_a_list_that_a_producer_interrupts_gets_a_warning(job, counter, broker, caplog):
+    log = pd.DataFrame({"request": np.arange(60) // 10, "key": np.arange(1, 61), "click": 0})
+    name = uuid.uuid4().hex
+    stream = downpour.Stream(broker.create_topic(name, 1), follow=False)
+    producer = broker.producer({})
+    for part, warnings in [(log[:20], 0), (log[20:35], 0), (log[35:], 1)]:
+        for row in part.to_dict("records"):
+            producer.produce(name, json.dumps(row))
+        assert producer.flush(120) == 0
+        assert sorted(read(job, stream)) == lists_of(part)
+        assert caplog.text.count("the rest of a list is trained without") == warnings
+
+
+def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp_path, caplog):
+    log = requests(200)
+    (tmp_path / "log").mkdir()
+    write(log, tmp_path / "log/a.parquet")
+    stream = downpour.Stream(tmp_path / "log", follow=False)
+    ungrouped = {name: value for name, value in SCHEMA.items() if name != "group"}
+    with closing(iter(job.loader(stream, SCHEMA, 256))) as batches:
+        for batch in itertools.islice(batches, 2):
+            counter.push(batch["key"])
+    for schema in [ungrouped, SCHEMA | {"where": "key > 5"}]:
+        with pytest.raises(downpour.UsageError, match="has changed while the job has untrained"):
+            list(job.loader(stream, schema, 256))
+    job.save(tmp_path / "saved")
+    with cluster.job("other-lists", shards=1, warm_start=tmp_path / "saved") as other:
+        Counter(other)
+        list(other.loader(stream, ungrouped, 256))
+    assert "may lose or repeat records of the unfinished tasks" in caplog.text
+
+    for batch in job.loader(stream, SCHEMA, 256):
+        counter.push(batch["key"])
+    write(log.assign(key=log.key + len(log)), tmp_path / "log/b.parquet")
+    for batch in job.loader(stream, ungrouped, 256):
+        counter.push(batch["key"])
+    keys, rows = job.table("t").to_numpy()
+    assert len(keys) == 2 * len(log)
+    assert (rows == 1).all()
+
+
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_a_failing_record_takes_its_list_with_it(job, tmp_path, is_stream):
     log = pd.DataFrame({"request": np.arange(400) // 20, "key": np.arange(1, 401)})
@@ -412,6 +454,18 @@ def test_a_ready_model_stops_on_the_ndcg_of_lists(job):
     assert job.signature.outputs["grade"].kind == "values"
     with pytest.raises(ValueError, match="only order"):
         job.evaluate(validation, outputs={"grade": "logits"})
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_several_labels_stop_on_their_mean_ndcg(job, order):
+    labels = [{"column": "grade", "objective": "listwise"}, {"column": "click"}][::order]
+    log = searches(60, 0).assign(click=lambda log: log.grade > 0)
+    model = downpour.models.DCNv2(search_schema("listwise", dim=4, label=labels))
+    history = job.fit(model, log, validation=log, epochs=1, batch_size=128)
+    scores = history["validation"][0]["labels"]
+    assert history["best"]["metric"] == "mean.ndcg@10"
+    mean = (scores["grade"]["ndcg@10"] + scores["click"]["ndcg@10"]) / 2
+    assert history["best"]["value"] == pytest.approx(mean)
 
 
 def test_clicks_of_lists_have_an_auc_and_no_calibration(job):

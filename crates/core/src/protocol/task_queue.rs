@@ -294,8 +294,9 @@ impl Plan {
     pub fn differences(&self, now: &Plan) -> Vec<String> {
         let mut differences = Vec::new();
         if self.data != now.data || self.is_stream() != now.is_stream() {
-            differences
-                .push("the training data has different files or rows, or another `where`".into());
+            let data =
+                "the training data has different files or rows, or another `where` or `group`";
+            differences.push(data.into());
         }
         match (self.shuffled, now.shuffled) {
             (true, true) if self.seed != now.seed => {

@@ -333,7 +333,15 @@ impl Stream for KafkaStream {
             Some(lists) => lists.find(partition, end),
             None => Ok(end),
         };
+        let starts = cursor.offsets.clone();
         let cut = plan(&mut cursor, &ends, limits, extend)?;
+        if let Some(lists) = &lists {
+            for (partition, (&start, &next)) in starts.iter().zip(&cursor.offsets).enumerate() {
+                if 0 < start && start < next {
+                    lists.warn_if_divided(partition, start);
+                }
+            }
+        }
         if cut.tasks.is_empty()
             && let Some(consumer) = &mut *topic.idle.lock()
         {

@@ -58,7 +58,8 @@ impl ModelRecord {
         if cached.schema.is_some() { Ok(cached) } else { self.read_model() }
     }
 
-    fn read_model(&self) -> Result<ModelSpec> {
+    /// Like [`Self::model`], with the changes that other workers have made since.
+    pub(crate) fn read_model(&self) -> Result<ModelSpec> {
         let stored = self.properties().get(DESCRIPTION)?;
         self.cached.lock().clone_from(&stored);
         Ok(stored.unwrap_or_default())

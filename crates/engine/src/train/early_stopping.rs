@@ -32,8 +32,8 @@ pub struct Validation {
     /// The interval between validations. Steps are those of the fastest worker.
     pub every: Every,
     /// The metric that decides which model is best. Default: `auc` for a binary label, `ndcg@10`
-    /// for ranking, and otherwise `rmse`. With several labels, `mean.auc` if any of them is binary,
-    /// and otherwise `mean.rmse`.
+    /// for ranking, and otherwise `rmse`. With several labels, `mean.ndcg@10` if any of them has a
+    /// ranking objective, `mean.auc` if any is binary, and otherwise `mean.rmse`.
     pub monitor: Option<Monitor>,
     /// A score is an improvement only if it beats the best one by more than this. Default: 0.
     pub min_delta: f64,
@@ -134,10 +134,11 @@ impl Monitor {
         let is_binary =
             |scores: &Value| scores["auc"].is_number() || scores["accuracy"].is_number();
         let ndcg = names(metrics, |_| true).into_iter().find(|name| name.starts_with("ndcg@"));
-        // A first label with a pairwise or listwise objective has no error to measure.
-        let is_ranked = metrics.get("ndcg@10").is_some() && metrics["rmse"].is_null();
+        // A label with a pairwise or listwise objective has no error to measure.
+        let is_ranked =
+            |scores: &Value| scores.get("ndcg@10").is_some() && scores["rmse"].is_null();
         let (metric, maximize) = match () {
-            () if is_ranked => ("ndcg@10", true),
+            () if labels.clone().any(is_ranked) => ("mean.ndcg@10", true),
             () if labels.clone().any(is_binary) => ("mean.auc", true),
             () if labels.count() > 0 => ("mean.rmse", false),
             () if metrics.get("ndcg@10").is_some() => ("ndcg@10", true),
@@ -555,6 +556,15 @@ mod tests {
         assert!(value("d.auc").is_err() && "gain".parse::<Monitor>().is_err());
         assert!(value("auc").is_err(), "it names none of the labels");
         assert!(!"c.rmse".parse::<Monitor>().unwrap().maximize);
+    }
+
+    #[test]
+    fn any_label_with_a_ranking_objective_selects_the_mean_ndcg() {
+        let click = json!({"auc": 0.9, "rmse": 0.3, "ndcg@10": 0.5});
+        let stars = json!({"auc": null, "rmse": null, "ndcg@10": 1.0});
+        let metrics = json!({"labels": {"click": click, "stars": stars}});
+        assert_eq!(Monitor::default_for(&metrics).value(&metrics).unwrap(), Some(0.75));
+        assert_eq!(Monitor::default_for(&stars).metric, "ndcg@10");
     }
 
     #[test]

@@ -10,6 +10,7 @@ use downpour_core::protocol::task_queue::order_id;
 use downpour_core::setting::Setting;
 use downpour_data::DataCheck;
 use downpour_data::stream::Start;
+use downpour_proto::v1;
 
 use super::{TrainBuilder, Validation};
 use crate::records::data_id;
@@ -55,8 +56,15 @@ impl TrainBuilder {
         let opened = stream.open(&layout.schema)?;
         let status = self.job.status()?;
         let queue = status.task_queue.unwrap_or_default();
+        // A seek has dropped the tasks that were cut before it.
+        let is_behind =
+            |view: &v1::StreamView| view.lag_records > 0 && view.skip_until_ms.is_none();
+        let has_untrained = !queue.is_finished() && queue.stream.as_deref().is_some_and(is_behind);
         let is_gated = queue.stream.is_some_and(|view| view.approved.or(view.breach).is_some());
         let is_current = queue.plan.is_some_and(|plan| plan.data == opened.id());
+        if is_current && has_untrained {
+            self.require_same_lists(stream, layout)?;
+        }
         let restore = status.view.and_then(|view| view.restore);
         if let Some(restore) = restore.filter(|_| opened.latest.is_some() && !is_current) {
             tracing::warn!(
@@ -74,6 +82,23 @@ impl TrainBuilder {
         }
         // The worker that set the cursor may have died before it saved, or had no location.
         Ok(opened.latest.is_some().then_some(FirstSave::Cursor))
+    }
+
+    /// Fails if the job's tasks were cut for other lists. The ends of a task and the order of its
+    /// records depend on them, so some records would be trained twice and others never.
+    fn require_same_lists(&self, stream: &StreamSource, layout: &Layout) -> Result<()> {
+        // This is read after the queue, because a worker stores its schema before it cuts a task.
+        let stored = self.job.model_record().read_model()?;
+        if stored.schema.is_none_or(|schema| schema.has_same_lists(&layout.schema)) {
+            return Ok(());
+        }
+        Err(Error::usage(format!(
+            "{}: the schema's `group`, or the `where` of its lists, has changed while the job has \
+             untrained records; first train them with the previous schema and without following \
+             the stream, drop them with `psctl stream seek`, or use {} to start over",
+            stream.path,
+            Setting::Fresh
+        )))
     }
 
     /// Stores what the job must know of the run before its first step. A warm start is finished.

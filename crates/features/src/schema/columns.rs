@@ -84,6 +84,13 @@ impl Schema {
         self.condition.as_ref().map_or(0, super::Filter::id) ^ group
     }
 
+    /// Returns true if `other` finds the same lists in any data, or if neither has a `group`.
+    #[must_use]
+    pub fn has_same_lists(&self, other: &Self) -> bool {
+        let has_lists = self.spec.group.is_some() || other.spec.group.is_some();
+        !has_lists || self.selection_id() == other.selection_id()
+    }
+
     /// Returns the rows of `chunk` that meet the condition, or `None` if the schema has none.
     /// With `is_strict`, a row is invalid if the condition depends on a value that it lacks.
     pub(crate) fn filter(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use downpour_features::encode::lists::ListBoundary;
+use downpour_features::encode::lists::{ListBoundary, ListId};
 use downpour_features::{Encoder, Result, Split};
 
 use super::{LATEST, TaskReader, Topic};
@@ -48,8 +48,8 @@ impl<'a> ListEnds<'a> {
             let end = self.ends.get(partition).copied().unwrap_or(offset);
             if next.max(offset) < end {
                 let stop = end.min(next + window);
-                if let Some(found) = self.search((partition, next, stop), &mut boundary)? {
-                    return Ok(found);
+                if let Some(found) = boundary.find(&self.read((partition, next, stop))?) {
+                    return Ok(found as i64);
                 }
                 next = stop;
                 window *= 2;
@@ -62,6 +62,20 @@ impl<'a> ListEnds<'a> {
         Ok(next.max(offset))
     }
 
+    /// Warns if the message at `start` continues a list that was taken to be complete.
+    pub(super) fn warn_if_divided(&self, partition: usize, start: i64) {
+        // Retention may have deleted the earlier message. The task's reader reports other errors.
+        let ids = self.read((partition, start - 1, start + 1)).unwrap_or_default();
+        if matches!(ids[..], [(_, Some(earlier)), (_, Some(later))] if earlier == later) {
+            tracing::warn!(
+                "{}, partition {partition}, offset {start}: the rest of a list is trained without \
+                 its earlier rows, because the producer paused within it or the job began there; \
+                 write each list in a transaction",
+                self.topic.path
+            );
+        }
+    }
+
     fn wait(&mut self) -> Result<()> {
         std::thread::sleep(QUIET);
         let ends = self.topic.client.offsets(self.ends.len(), LATEST)?;
@@ -70,7 +84,8 @@ impl<'a> ListEnds<'a> {
         Ok(())
     }
 
-    fn search(&self, range: super::Range, boundary: &mut ListBoundary) -> Result<Option<i64>> {
+    /// Returns the offset and the list of each record, in order.
+    fn read(&self, range: super::Range) -> Result<Vec<(u64, ListId)>> {
         let task = (self.topic_id.clone(), vec![range]);
         let mut reader = TaskReader::new(self.topic, task, self.encoder.schema())?;
         let mut ids = Vec::new();
@@ -82,6 +97,6 @@ impl<'a> ListEnds<'a> {
             }
         }
         ids.sort_unstable();
-        Ok(boundary.find(&ids).map(|offset| offset as i64))
+        Ok(ids)
     }
 }
