@@ -115,11 +115,25 @@ def test_a_skipped_record_takes_its_values_along():
 
 
 @pytest.mark.parametrize(
+    ("values", "texts"),
+    [
+        ([-1, None, 7], ["-1", None, "7"]),
+        ([True, False], ["true", "false"]),
+        (np.array([0.7, 2, np.nan, -0.0], np.float32), ["0.7", "2", None, "0"]),
+        (np.array(["2026-01-31"], "datetime64[D]"), ["2026-01-31"]),
+    ],
+)
+def test_values_of_other_types_become_text(values, texts):
+    schema = {"missing": ["-1"], "passthrough": [{"column": "title"}]}
+    [batch] = downpour.Dataset({"title": values}, schema)
+    assert batch.passthrough("title") == texts
+
+
+@pytest.mark.parametrize(
     ("values", "message"),
     [
         ([b"\xff"], 'not UTF-8 text; set `type = "bytes"`'),
-        ([1], "one string"),
-        ([["a"]], "one str"),
+        ([["a"]], "one value per row"),
     ],
 )
 def test_other_values_are_refused(values, message):

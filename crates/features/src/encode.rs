@@ -279,9 +279,11 @@ impl<'a> Rows<'a> {
         let all = self.encoder.schema.passthrough();
         out.resize(start + self.count() * all.len(), None);
         for (j, Passthrough { column: name, content }) in all.iter().enumerate() {
-            let column = self.column(name)?;
+            let column = self.column_with(name, &rules::PLAIN)?;
+            let mut scratch = Scratch::default();
             for i in 0..self.count() {
-                let Some(value) = column.stored(i).map_err(self.fault(i, name))? else { continue };
+                let value = column.stored(i, &mut scratch).map_err(self.fault(i, name))?;
+                let Some(value) = value else { continue };
                 if *content == Content::Text && std::str::from_utf8(value).is_err() {
                     return Err(self.fault(i, name)(NOT_TEXT.into()));
                 }

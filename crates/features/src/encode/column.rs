@@ -455,15 +455,30 @@ impl<'a> Column<'a> {
         }
     }
 
-    /// Returns the text or bytes of row `i`, to which no rule applies, or `None` for a null.
-    pub(crate) fn stored(&self, i: usize) -> Result<Option<&'a [u8]>, Fault> {
+    /// Returns the text or bytes of row `i` as they are stored, or `None` for a null. A value of
+    /// another type gives its canonical text, and a float its shortest decimal.
+    pub(crate) fn stored<'b>(
+        &'b self,
+        i: usize,
+        scratch: &'b mut Scratch,
+    ) -> Result<Option<&'b [u8]>, Fault> {
         match &self.values {
             _ if self.is_null(i) => Ok(None),
             Values::Text(text) => Ok(Some(text.get(i))),
-            Values::Dictionary { keys, values } => values.stored(keys[i]),
-            _ => Err("a [[passthrough]] column must have one string or byte string per row; \
-                      convert the column, or use it as a [[key]] or [[number]]"
-                .into()),
+            Values::Dictionary { keys, values } => values.stored(keys[i], scratch),
+            Values::Float(values, _) if values[i].is_nan() => Ok(None),
+            Values::Float(values, width) => {
+                scratch.text.clear();
+                // The sum turns -0 into 0.
+                _ = write!(scratch.text, "{}", width.shortest(values[i]) + 0.0);
+                Ok(Some(scratch.text.as_bytes()))
+            }
+            Values::List { .. } | Values::Map { .. } | Values::Vector(_) => {
+                Err("a [[passthrough]] column or a column of slices must have one value per row; \
+                     derive such a column from this one"
+                    .into())
+            }
+            _ => self.text(i, scratch),
         }
     }
 
