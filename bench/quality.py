@@ -9,6 +9,9 @@ options, except for the epochs. In `workers`, many workers train as many samples
 in each step, so that all have a step in flight however few cores there are. Calibration is the mean
 prediction divided by the share of positives. Recall leaves out the items that a user has seen.
 
+In `retrieval`, the retrievers have validation data and all defaults, so the stop rule ends them.
+Their peers train on the same events. `SASRec-128x16` has batches of 128 and 16 epochs instead.
+
 In `overlap`, one worker trains on the CUDA stub of the tests, where each step misses the one before
 it, as on a busy GPU. The part `serial` is the same with a pipeline depth of 1.
 """
@@ -25,6 +28,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+import baselines
 import common
 import numpy as np
 import pandas as pd
@@ -47,6 +51,8 @@ MODELS = {
     "MLP": partial(downpour.models.DCNv2, cross_layers=0, stacked=True, batch_norm=False),
     "TwoTower": partial(downpour.models.TwoTower, item="item"),
     "SASRec": downpour.models.SASRec,
+    "SASRec-128x16": downpour.models.SASRec,
+    "SASRec-32x6": downpour.models.SASRec,
 }
 
 # The workers are forked from one process, so that PyTorch is loaded only once.
@@ -59,14 +65,26 @@ class Case:
     part: str
     task: str
     model: str
-    epochs: int = 1
-    batch_size: int = 1024
+    #: Without it, the model trains with validation data until the stop rule ends it.
+    epochs: int | None = None
+    batch_size: int | None = None
     workers: int = 1
     seed: int = 0
 
     @property
     def name(self):
         return f"{self.part}/{self.task}/{self.model}/{self.workers}"
+
+    @property
+    def options(self):
+        """The arguments of `job.fit` that the case sets."""
+        options = {"epochs": self.epochs, "batch_size": self.batch_size, "seed": self.seed}
+        return {name: value for name, value in options.items() if value is not None}
+
+    def seen(self, directory):
+        """Returns the files with the items that a user has seen before the test."""
+        parts = ["train", "validation"] if self.part == "retrieval" else ["train"]
+        return [directory / f"{part}.parquet" for part in parts]
 
 
 def cases():
@@ -76,12 +94,25 @@ def cases():
     for task, model in itertools.product(["pairs", "generated-pairs"], ["TwoTower", "implicit"]):
         yield Case("defaults", task, model, 3)
     yield Case("defaults", "sequences", "SASRec", 4)
+    for task, *models in (
+        ("validated-pairs", "TwoTower", "EASE"),
+        ("sparse-pairs", "TwoTower", "EASE"),
+        ("timed-pairs", "TwoTower", "recent-popularity"),
+        ("drifting-pairs", "TwoTower", "recent-popularity"),
+        ("timed-sequences", "SASRec"),
+        ("drifting-sequences", "SASRec"),
+        ("sequences", "SASRec"),
+        ("quarter-sequences", "SASRec"),
+    ):
+        yield from (Case("retrieval", task, model) for model in [*models, "popularity"])
+    yield Case("retrieval", "quarter-sequences", "SASRec-128x16", 16, 128)
+    yield Case("retrieval", "quarter-sequences", "SASRec-32x6", 6, 32)
     for task, epochs in (("clicks", 4), ("census", 3), ("generated-clicks", 1)):
         for model, count in itertools.product(["DeepFM", "DCNv2", "MLP"], [1, 32]):
             yield Case("workers", task, model, epochs, 256, count)
     yield from (Case("workers", "clicks", "DeepFM-Muon", 4, 256, count) for count in (1, 4))
     for part, model in itertools.product(PIPELINE_DEPTHS, ["DeepFM", "DCNv2"]):
-        yield Case(part, "clicks", model, 2)
+        yield Case(part, "clicks", model, 2, 1024)
     # Each of 16 workers takes about 50 steps.
     for settings in (
         ("pairs", "TwoTower", 3, 300),
@@ -116,8 +147,9 @@ def work(index, address, case, schema, directory):
         model = MODELS[case.model](schema)
         dense = {"dense": muon(model)} if case.model.endswith("Muon") else {}
         job.optimizer(model, **dense).register_step_pre_hook(lambda *_: time.sleep(sleep))
-        options = {"epochs": case.epochs, "batch_size": case.batch_size, "seed": case.seed}
-        job.fit(model, directory / "train.parquet", progress=False, **options)
+        validation = None if case.epochs else directory / "validation.parquet"
+        data = directory / "train.parquet"
+        job.fit(model, data, validation=validation, progress=False, **case.options)
         return job.staleness
 
 
@@ -138,8 +170,7 @@ def train(address, case, schema, directory):
 
 def train_on_stub(address, case, schema, directory):
     """Like `train`, in a process that loads the stub before PyTorch."""
-    options = {"epochs": case.epochs, "batch_size": case.batch_size, "seed": case.seed}
-    options["pipeline_depth"] = PIPELINE_DEPTHS[case.part]
+    options = case.options | {"pipeline_depth": PIPELINE_DEPTHS[case.part]}
     run = (address, case.model, downpour.Schema(schema).spec, directory / "train.parquet", options)
     command = [sys.executable, Path(__file__).with_name("stub_worker.py")]
     return float(subprocess.check_output(command, input=pickle.dumps(run)))
@@ -151,7 +182,7 @@ def score_downpour(case, schema, directory):
         staleness = run(cluster.address, case, schema, directory)
         job = cluster.open("quality")
         job.attach(MODELS[case.model](schema))
-        ranking = {"k": [10, 20], "exclude": directory / "train.parquet"}
+        ranking = {"k": [10, 20], "exclude": case.seen(directory)}
         options = {} if job.schema.labels else ranking
         report = job.evaluate(directory / "test.parquet", progress=False, **options)
     return {name: report[name] for name in METRICS if name in report} | {"staleness": staleness}
@@ -195,12 +226,23 @@ def score_implicit(case, schema, directory):
     }
 
 
+def score_baseline(case, schema, directory):
+    seen = [pd.read_parquet(path) for path in case.seen(directory)]
+    test = pd.read_parquet(directory / "test.parquet")
+    return baselines.recalls(baselines.MODELS[case.model], seen, test, cutoffs=(10, 20))
+
+
 def measure(case, seeds, schema, directory):
     """Returns the mean scores over the seeds."""
     peers = {"LightGBM": score_lightgbm, "implicit": score_implicit}
+    peers |= dict.fromkeys(baselines.MODELS, score_baseline)
     score = peers.get(case.model, score_downpour)
+    is_seeded = case.task in tasks.SEEDED_TASKS
+    is_deterministic = case.model in baselines.MODELS and not is_seeded
     runs = []
-    for seed in range(seeds):
+    for seed in range(1 if is_deterministic else seeds):
+        if is_seeded:
+            tasks.write(case.task, directory, seed)
         runs.append(score(replace(case, seed=seed), schema, directory))
         common.print_progress(f"{case.name}, seed {seed}", runs[-1])
     return common.summarize(runs, np.mean)

@@ -1,4 +1,4 @@
-"""The data sets of the benchmark `quality`. Each function returns a schema and two frames."""
+"""The data sets of the benchmark `quality`. Each is a `Task`."""
 
 import functools
 import subprocess
@@ -6,16 +6,32 @@ import sys
 import tempfile
 import zipfile
 from pathlib import Path
+from typing import NamedTuple
 
 import common
 import numpy as np
 import pandas as pd
 
+import downpour
+
 DATASETS = Path(__file__).resolve().parents[1] / "data/datasets"
 PAIRS = {"dim": 64, "user": "user", "key": [{"columns": ["user", "item"]}]}
 WINDOW = 10
-HISTORY = {"column": "seen", "table": "item", "pool": "padded", "max_len": WINDOW, "keep": "last"}
+HISTORY = {
+    "column": "history",
+    "table": "item",
+    "pool": "padded",
+    "max_len": WINDOW,
+    "keep": "last",
+}
 SEQUENCES = {"dim": 64, "user": "user", "key": [{"column": "item"}, HISTORY]}
+
+
+class Task(NamedTuple):
+    schema: dict | Path
+    train: pd.DataFrame
+    test: pd.DataFrame
+    validation: pd.DataFrame | None = None
 
 
 def download_movielens(directory):
@@ -36,7 +52,8 @@ def movielens():
         users = pd.read_table(archive.open("recbole/dataset_example/ml-100k/ml-100k.user"))
     ratings.columns = ["user", "item", "rating", "time"]
     users.columns = ["user", "age", "gender", "occupation", "zip"]
-    return ratings.sort_values("time", kind="stable")[["user", "item"]], users.drop(columns="zip")
+    ratings = ratings.sort_values("time", kind="stable")
+    return ratings.drop(columns="rating"), users.drop(columns="zip")
 
 
 def click_schema(frame, dim):
@@ -46,11 +63,12 @@ def click_schema(frame, dim):
 def clicks():
     """Each rating of MovieLens 100K is a click, and has two uniform negatives."""
     ratings, users = movielens()
+    ratings = ratings.drop(columns="time")
     items = np.random.default_rng(0).choice(ratings["item"].unique(), 2 * len(ratings))
     negatives = pd.DataFrame({"user": ratings.user.repeat(2), "item": items, "click": 0})
     frame = pd.concat([ratings.assign(click=1), negatives]).drop_duplicates(["user", "item"])
     frame = frame.merge(users).sample(238_502, random_state=0)
-    return click_schema(frame, 16), frame[30_000:], frame[:30_000]
+    return Task(click_schema(frame, 16), frame[30_000:], frame[:30_000])
 
 
 def generated_clicks():
@@ -67,46 +85,109 @@ def generated_clicks():
     logits = (sum(vectors) ** 2 - sum(vector**2 for vector in vectors)).sum(1)
     labels = 6 * logits / logits.std() + random.logistic(size=rows) > 0
     frame = pd.DataFrame(np.stack(keys, 1)).add_prefix("c").assign(click=labels.astype(int))
-    return click_schema(frame, 10), frame[50_000:], frame[:50_000]
+    return Task(click_schema(frame, 10), frame[50_000:], frame[:50_000])
 
 
 def bundled(name):
     frames = (pd.read_parquet(DATASETS / name / f"{part}.parquet") for part in ("train", "test"))
-    return DATASETS / f"{name}.toml", *frames
+    return Task(DATASETS / f"{name}.toml", *frames)
 
 
-def generated_log():
-    """Each of 30,000 users prefers 3 of 200 topics, which have 200 items of skewed popularity."""
+def generated_log(user_count=30_000, topic_count=200, events=900_000):
+    """Each user prefers 3 topics. A topic has 200 items of skewed popularity."""
     random = np.random.default_rng(0)
-    events = 900_000
 
-    def skewed(exponent, shape):
-        shares = np.arange(1, 201) ** -exponent
-        return random.choice(200, shape, p=shares / shares.sum())
+    def skewed(count, exponent, shape):
+        shares = np.arange(1, count + 1) ** -exponent
+        return random.choice(count, shape, p=shares / shares.sum())
 
-    users = random.integers(30_000, size=events)
-    preferred = skewed(0.5, (30_000, 3))[users, random.integers(3, size=events)]
-    topics = np.where(random.random(events) < 0.8, preferred, skewed(0.5, events))
-    items = 200 * topics + skewed(1.0, events)
+    users = random.integers(user_count, size=events)
+    preferred = skewed(topic_count, 0.5, (user_count, 3))[users, random.integers(3, size=events)]
+    topics = np.where(random.random(events) < 0.8, preferred, skewed(topic_count, 0.5, events))
+    items = 200 * topics + skewed(200, 1.0, events)
     return pd.DataFrame({"user": users, "item": items}).drop_duplicates()
+
+
+def sparse_log():
+    """5,000 users have 40 of 15,000 items each, on average."""
+    return generated_log(5000, 75, 240_000)
+
+
+def drifting_log(user_count=3000, item_count=2000, events=60_000):
+    """Users and items arrive over 100 days, and then fade. Each user prefers 2 of 20 topics.
+
+    A third of the users of the last tenth have no event in the first eight tenths.
+    """
+    random = np.random.default_rng(0)
+    topic_count = 20
+    days = 100
+    releases = random.integers(-30, days, item_count)
+    appeal = random.lognormal(size=item_count)
+    item_topics = np.arange(item_count) % topic_count
+    arrivals = random.uniform(-30, days, user_count)
+    tastes = random.integers(topic_count, size=(user_count, 2))
+    users = random.integers(user_count, size=events)
+    times = arrivals[users] + random.exponential(18, events)
+    has_taste = random.random(events) < 0.8
+    preferred = tastes[users, random.integers(2, size=events)]
+    topics = np.where(has_taste, preferred, random.integers(topic_count, size=events))
+    log = pd.DataFrame({"user": users, "item": 0, "time": times, "topic": topics})
+    log = log[log.time.between(0, days)]
+    for (day, topic), group in log.groupby([log.time.astype(int), "topic"]):
+        items = np.flatnonzero((item_topics == topic) & (releases <= day))
+        shares = appeal[items] * np.exp((releases[items] - day) / 20)
+        log.loc[group.index, "item"] = random.choice(items, len(group), p=shares / shares.sum())
+    return log.sort_values("time").drop_duplicates(["user", "item"]).drop(columns="topic")
 
 
 def pairs(log):
     """Tests a random fifth of the items of up to 4,000 users."""
+    log = log[["user", "item"]]
     test = log[log.user < 4000].groupby("user").sample(frac=0.2, random_state=0)
-    return PAIRS, log.drop(test.index), test
+    return Task(PAIRS, log.drop(test.index), test)
+
+
+def validated_pairs(log):
+    """Like `pairs`, but a tenth of those users' other items validates instead of training.
+
+    The rows are as wide as `interactions.prepare` makes them.
+    """
+    schema, train, test, _ = pairs(log)
+    validation = train[train.user < 4000].groupby("user").sample(frac=0.1, random_state=0)
+    return Task(schema | {"dim": 128}, train.drop(validation.index), test, validation)
 
 
 def sequences(log):
-    """Tests the last item of up to 4,000 users, and trains all but the last two in windows."""
+    """Tests the last item of up to 4,000 users, and validates the one before it.
+
+    The other items are trained in windows.
+    """
     train = []
+    validation = []
     test = []
     for user, items in log.groupby("user")["item"].agg(list).items():
         test.append((user, items[-1 - WINDOW : -1], items[-1]))
+        validation.append((user, items[-2 - WINDOW : -2], items[-2]))
         for end in range(len(items) - 3, 0, -WINDOW):
             train.append((user, items[max(end - WINDOW, 0) : end], items[end]))
-    columns = ["user", "seen", "item"]
-    return SEQUENCES, *(pd.DataFrame(rows, columns=columns) for rows in (train, test[:4000]))
+    columns = ["user", "history", "item"]
+    parts = (train, test[:4000], validation[:4000])
+    return Task(SEQUENCES, *(pd.DataFrame(rows, columns=columns) for rows in parts))
+
+
+def quarter_sequences(seed):
+    """A quarter has only 235 users, so each seed takes another one."""
+    log = movielens()[0]
+    return sequences(log[log.user % 4 == seed % 4])
+
+
+def split_by_time(log, task):
+    """Prepares a log with the default options. Its last two tenths validate and test."""
+    split_at = tuple(log.time.quantile([0.8, 0.9]))
+    with tempfile.TemporaryDirectory() as directory:
+        data = downpour.interactions.prepare(log, Path(directory, "log"), task, split_at=split_at)
+        frames = map(pd.read_parquet, [data.train, data.test, data.validation])
+        return Task(data.schema.to_dict(), *frames)
 
 
 TASKS = {
@@ -116,14 +197,24 @@ TASKS = {
     "adult": lambda: bundled("adult"),
     "pairs": lambda: pairs(movielens()[0]),
     "generated-pairs": lambda: pairs(generated_log()),
+    "validated-pairs": lambda: validated_pairs(movielens()[0]),
+    "sparse-pairs": lambda: validated_pairs(sparse_log()),
+    "timed-pairs": lambda: split_by_time(movielens()[0], "pairs"),
+    "drifting-pairs": lambda: split_by_time(drifting_log(), "pairs"),
     "sequences": lambda: sequences(movielens()[0]),
     "generated-sequences": lambda: sequences(generated_log()),
+    "timed-sequences": lambda: split_by_time(movielens()[0], "sequences"),
+    "drifting-sequences": lambda: split_by_time(drifting_log(), "sequences"),
 }
+#: The tasks whose data depends on the seed.
+SEEDED_TASKS = {"quarter-sequences": quarter_sequences}
 
 
-def write(name, directory):
-    """Writes `train.parquet` and `test.parquet`, and returns their schema."""
-    schema, train, test = TASKS[name]()
-    train.to_parquet(directory / "train.parquet", index=False, row_group_size=8192)
-    test.to_parquet(directory / "test.parquet", index=False)
-    return schema
+def write(name, directory, seed=0):
+    """Writes `train.parquet`, `test.parquet` and any `validation.parquet`. Returns their schema."""
+    task = SEEDED_TASKS[name](seed) if name in SEEDED_TASKS else TASKS[name]()
+    task.train.to_parquet(directory / "train.parquet", index=False, row_group_size=8192)
+    task.test.to_parquet(directory / "test.parquet", index=False)
+    if task.validation is not None:
+        task.validation.to_parquet(directory / "validation.parquet", index=False)
+    return task.schema

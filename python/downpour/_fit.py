@@ -17,14 +17,14 @@ from torch import Tensor
 
 from downpour import _recorder
 from downpour._base import _check, _gpu, _torch_private
-from downpour._evaluation import _outputs
+from downpour._evaluation import _outputs, _retrieval
 from downpour._evaluation._history import History
 from downpour._export._stored import storing_network
 from downpour._training import _list_losses, _precision, _wrappers
 from downpour._training._compiled import CompiledLoss, CompileSource, Method
 from downpour._training._groups import DenseSource
 from downpour._training._label_check import LabelCheck
-from downpour._training._loader import Loader, Validation
+from downpour._training._loader import BestScore, Loader, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._optimizer import Optimizer
 from downpour._training._precision import Precision, PrecisionSource
@@ -217,6 +217,7 @@ class Run:
         self, model: AttachedModel, precision: Precision, recorder: _recorder.Recorder
     ) -> None:
         self._recorder = recorder
+        self._model = model
         self._step = model.step
         self._precision = precision
         self._group = model.group
@@ -261,6 +262,7 @@ class Run:
                         self._step.after_push(partial(self._record, self._epoch, len(batch)))
 
         self._repeat_after_failures(run_loop, loader)
+        self._compare_with_popularity(loader.best)
         return {
             "train": list(self._epochs.values()),
             "validation": self._validations,
@@ -268,6 +270,16 @@ class Run:
             "stopped_early": loader.stopped_early,
             "rejected_keys": loader.rejected_keys,
         }
+
+    def _compare_with_popularity(self, best: BestScore | None) -> None:
+        """Warns if the retriever that remains has validated worse than the popular items."""
+        if best is None or not self._validations:
+            return
+        report = self._validations[-1]
+        # The best model is restored if it was saved, and another worker may have validated last.
+        if best["saved"] or report["epoch"] != self._epoch:
+            report = report | {best["metric"]: best["value"]}
+        _retrieval.warn_below_popularity(self._model, report, [best["metric"]], "validation")
 
     def _repeat_after_failures(self, run_loop: Callable[[], None], loader: Loader) -> None:
         """Runs the loop to its end. The job divides and skips the batches that fail."""

@@ -36,7 +36,8 @@ Time = float | str | date
 
 _PARTS = ("train", "validation", "test")
 _DESCRIPTION = "prepared.json"
-_SEQUENCE_HISTORY = 50
+#: The mean of a longer history blurs what a user wants now (docs/benchmarks.md#retrievers).
+_HISTORY_DEFAULTS = {"pairs": 10, "sequences": 50, "clicks": 0}
 _NEGATIVES = 4
 #: The columns of the prepared files.
 _RESERVED = ("user", "item", "time", "history", "click")
@@ -143,7 +144,8 @@ def prepare(
         split_at: The times at which the validation data and the test data begin. A time without a
             zone is in UTC. Default: each user's last event is tested, and the one before it
             validates. Users with fewer than three events are then only trained.
-        history: The most earlier items in a sample. Default: 50 for `sequences`, and otherwise 0.
+        history: The most earlier items in a sample. Default: 10 for `pairs`, 50 for `sequences`
+            and 0 for `clicks`.
         parallel: The columns of the log that accompany the items of a history, each with its kind:
             "key" for an action, "number", "label", or "time" for the column `time`. The column `X`
             becomes `history_X`, and the times become `history_time`. Timestamps are read as
@@ -173,7 +175,7 @@ def prepare(
     """
     _check.choice("task", task, ("pairs", "sequences", "clicks"))
     if history is None:
-        history = _SEQUENCE_HISTORY if task == "sequences" else 0
+        history = _HISTORY_DEFAULTS[task]
     history = _check.integer("history", history, 1 if task == "sequences" else 0)
     if negatives is not None and task != "clicks":
         raise ValueError("negatives needs task='clicks', because the retrievers draw their own")
@@ -227,7 +229,7 @@ def _parallel_lists(
     if not isinstance(parallel, Mapping):
         raise TypeError("parallel must map columns to their kinds, as in {'action': 'key'}")
     if parallel and not history:
-        raise ValueError("parallel needs a history; pass `history`, or task='sequences'")
+        raise ValueError("parallel needs a history; pass a `history` above 0")
     lists = []
     for index, (source, kind) in enumerate(parallel.items()):
         _check.instance("parallel", source, str)
@@ -270,7 +272,7 @@ def _schema(task: Task, history: int, lists: Sequence[_List], has_dates: bool) -
     inputs = {"user": "user", "key": keys, "parallel": parallel}
     if task == "clicks":
         return {"dim": 16, **inputs, "label": [{"column": "click"}]}
-    return {"dim": 64, **inputs}
+    return {"dim": 128 if task == "pairs" else 64, **inputs}
 
 
 def _local_path(argument: str, path: _check.Path) -> Path:

@@ -98,7 +98,7 @@ def test_timestamps_of_a_history_are_microseconds(tmp_path):
 
 def test_parallel_columns_that_cannot_work_are_refused(tmp_path):
     with pytest.raises(ValueError, match="needs a history"):
-        prepare(LOG, tmp_path / "data", parallel={"time": "time"})
+        prepare(LOG, tmp_path / "data", history=0, parallel={"time": "time"})
     for parallel in ({"time": "number"}, {"other": "time"}, {"item": "key"}):
         with pytest.raises(ValueError, match="parallel: "):
             prepare(LOG, tmp_path / "data", history=2, parallel=parallel)
@@ -144,7 +144,7 @@ def test_text_keeps_its_ids_and_missing_values_are_counted(tmp_path, caplog):
     data = prepare(
         tmp_path, tmp_path / "data", user="who", split_at=("2026-01-02", date(2026, 1, 3))
     )
-    assert rows(data.test) == [("1", "007", pd.Timestamp("2026-01-03", tz="UTC"))]
+    assert rows(data.test) == [("1", "007", pd.Timestamp("2026-01-03", tz="UTC"), ["7", "8"])]
     assert [data.counts[f"missing_{role}"] for role in ("user", "item", "time")] == [1, 1, 1]
     assert "1 rows without a time" in caplog.text
 
@@ -156,7 +156,7 @@ def test_text_is_read_without_guesses(tmp_path, suffix, delimiter):
     path.with_stem("a1").touch()
     text = "user,item,time\n#x,'Til Dawn,9\n#x,b,10\n#x,Rockin',11\n"
     path.write_text(text.replace(",", delimiter))
-    found = parts(prepare(path, tmp_path / "data"))
+    found = parts(prepare(path, tmp_path / "data", history=0))
     assert found == [[("#x", "'Til Dawn", 9)], [("#x", "b", 10)], [("#x", "Rockin'", 11)]]
 
 
@@ -172,7 +172,7 @@ def test_text_has_whole_floats_and_nanoseconds(tmp_path):
     events = [("7.0", 3), ("7", 1), ("7.0", 2)]
     lines = [f"{user},{item},2026-01-01 00:00:00.00000000{item}" for user, item in events]
     (tmp_path / "log.csv").write_text("\n".join(["user,item,time", *lines]))
-    found = parts(prepare(tmp_path / "log.csv", tmp_path / "data"))
+    found = parts(prepare(tmp_path / "log.csv", tmp_path / "data", history=0))
     assert [row[:2] for [row] in found] == [("7", "1"), ("7", "2"), ("7", "3")]
     with pytest.raises(downpour.DataError, match="several formats"):
         prepare([tmp_path / "log.csv", tmp_path / "data/test.parquet"], tmp_path / "mixed")
@@ -182,14 +182,14 @@ def test_signed_and_unsigned_files_keep_large_ids(tmp_path):
     for kind, times in (("int64", [0]), ("uint64", [1, 2])):
         log = pd.DataFrame({"user": 1, "item": np.array(times, kind) + 2**60, "time": times})
         log.to_parquet(tmp_path / f"{kind}.parquet")
-    assert rows(prepare(tmp_path, tmp_path / "data").test) == [(1, str(2**60 + 2), 2)]
+    assert rows(prepare(tmp_path, tmp_path / "data", history=0).test) == [(1, str(2**60 + 2), 2)]
 
 
 def test_files_with_different_types_keep_their_times(tmp_path):
     pd.DataFrame({"user": [1], "item": [1], "time": [0]}).to_parquet(tmp_path / "a.parquet")
     later = pd.DataFrame({"user": 1, "item": [3, 2], "time": [1.4, 1.2]})
     later.to_parquet(tmp_path / "b.parquet")
-    assert rows(prepare(tmp_path, tmp_path / "data").test) == [(1, 3, 1.4)]
+    assert rows(prepare(tmp_path, tmp_path / "data", history=0).test) == [(1, 3, 1.4)]
 
 
 @pytest.mark.parametrize(

@@ -42,8 +42,8 @@ pub(crate) static BENCHMARKS: [Benchmark; 14] = [
     },
     Benchmark {
         name: "quality",
-        description: "the ready models against LightGBM and implicit, and one worker against many",
-        prepare: |build| build.on_wheel("quality.py", &["implicit lightgbm pandas pip"]),
+        description: "the ready models against libraries and baselines, and one worker against many",
+        prepare: |build| build.on_wheel("quality.py", &["duckdb implicit lightgbm pandas pip"]),
     },
     Benchmark {
         name: "size",

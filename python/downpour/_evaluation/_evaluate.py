@@ -115,6 +115,10 @@ def evaluate(
             if shared:
                 sharing = _as_peer(worker, version, shared, outputs)
             report = score_share(sharing) or score(None)
+    # A model that is being validated may still catch up, so `Job.fit` judges only the last one.
+    if worker.validation_data is None:
+        recalls = [name for name in report if name.startswith("recall@")]
+        _retrieval.warn_below_popularity(model, report, recalls, "evaluated")
     return report | {"version": version}
 
 

@@ -15,11 +15,14 @@ _HIDDEN_DEFAULT = (128,)
 _OUTPUT_DIM_DEFAULT = 64
 
 
-def _id_dim(schema: Schema, exclude: Collection[str]) -> int | None:
-    """Returns the width of a side's ID, if the side has no other input."""
-    first, *others = (feature for feature in schema.features if feature.name not in exclude)
+def _id_dim(schema: Schema, exclude: Collection[str], item_table: str) -> int | None:
+    """Returns the width of a side that has only an ID, means of items, or both."""
+    own = [feature for feature in schema.features if feature.name not in exclude]
+    ids = [feature for feature in own if feature.pooling != "mean" or feature.table != item_table]
+    has_others = len(ids) > 1 or any(feature.pooling != "sum" for feature in ids)
     has_numbers = any(name not in exclude for name in schema.numbers)
-    return None if others or has_numbers or first.pooling != "sum" else first.dim
+    dims = {feature.dim for feature in own}
+    return None if has_others or has_numbers or len(dims) > 1 else dims.pop()
 
 
 def _floats_to_device(tensor: Tensor, device: torch.device) -> Tensor:
@@ -27,7 +30,10 @@ def _floats_to_device(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 class Tower(nn.Module):
-    """Maps the features and numbers of one side to unit vectors."""
+    """Maps the features and numbers of one side to unit vectors.
+
+    With `id_dim`, the features have that width, and their sum takes the place of an MLP.
+    """
 
     def __init__(
         self,
@@ -36,18 +42,22 @@ class Tower(nn.Module):
         hidden: Sequence[int] | None,
         output_dim: int,
         init: Normal,
+        id_dim: int | None,
     ) -> None:
         super().__init__()
         self.tables = pooled_tables(schema, exclude=exclude, init=init)
         self.numbers = NumberEncoder(schema, set(schema.numbers) - set(exclude))
         width = self.tables.output_dim + self.numbers.output_dim
-        if hidden is None and _id_dim(schema, exclude):
-            self.mlp = mlp(width, (), None if width == output_dim else output_dim)
+        self.adds_features = id_dim is not None and id_dim < width
+        if id_dim:
+            self.mlp = mlp(id_dim, (), None if id_dim == output_dim else output_dim)
         else:
             self.mlp = mlp(width, _HIDDEN_DEFAULT if hidden is None else hidden, output_dim)
 
     def forward(self, batch: Batch) -> Tensor:
         inputs = self.tables(batch.sparse).values()
+        if self.adds_features:
+            inputs = inputs.unflatten(1, (len(self.tables.output_dims), -1)).sum(1)
         if self.numbers.output_dim:
             inputs = torch.cat([inputs, self.numbers(batch).to(inputs.dtype)], 1)
         return F.normalize(self.mlp(inputs), dim=1)
@@ -70,7 +80,8 @@ class TwoTower(nn.Module):
         item: The names of the item's features and numbers. The first is the feature with its ID.
             All other inputs belong to the user.
         hidden: The widths of each tower's hidden layers. Default: one of 128, but no MLP for a
-            tower whose only input is an ID, since a row can already be any vector.
+            tower whose only input is an ID, since a row can already be any vector. A history with
+            `pool = "mean"` needs none either: its mean is added to the user's row.
         output_dim: The width of the vectors. Default: that of a tower without an MLP, or 64.
         temperature: The divisor of the cosine. The user's vector includes it.
         uniform_negatives: The number of items that are drawn for each batch. Their rows cost a
@@ -98,7 +109,7 @@ class TwoTower(nn.Module):
         *,
         hidden: Sequence[int] | None = None,
         output_dim: int | None = None,
-        temperature: float = 0.15,
+        temperature: float = 0.2,
         uniform_negatives: int = 128,
         log_q: bool = True,
     ) -> None:
@@ -118,13 +129,16 @@ class TwoTower(nn.Module):
         self.uniform_negatives = uniform_negatives
         self.log_q = log_q
         user = inputs - set(item)
-        id_dim = (_id_dim(schema, user) or _id_dim(schema, item)) if hidden is None else None
+        table = self.item_set.side.table
+        user_dim = _id_dim(schema, item, table) if hidden is None else None
+        item_dim = _id_dim(schema, user, table) if hidden is None else None
+        id_dim = item_dim or user_dim
         if output_dim is None:
             output_dim = id_dim or _OUTPUT_DIM_DEFAULT
         # A vector that is a row must soon outgrow its random start. The towers may share a table.
         init = Normal(std=0.01 if id_dim == output_dim else 0.1)
-        self.user = Tower(schema, item, hidden, output_dim, init)
-        self.item = Tower(schema, user, hidden, output_dim, init)
+        self.user = Tower(schema, item, hidden, output_dim, init, user_dim)
+        self.item = Tower(schema, user, hidden, output_dim, init, item_dim)
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         if self.training:

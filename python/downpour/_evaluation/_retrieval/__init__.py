@@ -1,7 +1,7 @@
 """Ranks all items for each user of a retrieval model (docs/reference/evaluation.md)."""
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -279,6 +279,25 @@ class Retrieval:
                 "without `exclude`"
             )
         return not has_repeats
+
+
+def warn_below_popularity(
+    model: AttachedModel, report: Mapping[str, object], names: Iterable[str], data: str
+) -> None:
+    """Warns of the first of the metrics `names` in which the popular items beat the model."""
+    popularity = report.get("popularity")
+    if not isinstance(popularity, Mapping):
+        return
+    for name in names:
+        score = report.get(name)
+        baseline = popularity.get(name)
+        if isinstance(score, float) and isinstance(baseline, float) and score < baseline:
+            model.native.warn(
+                f"the model's {name} on the {data} data is {score:.4g}, but recommending the most "
+                f"popular items to everyone reaches {baseline:.4g}; train longer or on newer data, "
+                "or give the model each user's recent items (docs/guides/models.md#beat-popularity)"
+            )
+            return
 
 
 def search(queries: _Queries, candidates: Candidates, k: int, tile: int) -> Indices:
