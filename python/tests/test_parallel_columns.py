@@ -242,16 +242,17 @@ def test_a_skipped_record_leaves_the_others_aligned(tmp_path):
 
 
 @pytest.mark.full
+@pytest.mark.filterwarnings("error:compile")
 def test_a_compiled_step_reads_the_columns_of_each_batch(cluster):
     class Ranker(Timed):
         def training_loss(self, batch):
             return (self(batch)["user"].sum(1) - batch["liked"].nansum(1)).square().mean() / 100
 
     weights = []
-    for compiles in (False, True):
+    for compiles in (False, "eager"):
         torch.manual_seed(0)
         model = Ranker(schema_of())
-        with cluster.job(f"compiled-{compiles}", shards=2, mode="sync") as job:
+        with cluster.job(f"compiled-{compiles}", shards=2, consistency="sync") as job:
             job.fit(model, pa.Table.from_pylist(make_rows(320)), batch_size=32, compile=compiles)
             weights.append(model.positions.detach().clone())
         cluster.delete_job(job.name)
