@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::arrays::{Array, array};
 use crate::error::exception;
+use crate::spec::variant_name;
 use crate::wait::wait;
 
 /// A loaded export. It owns no threads, so a forked process can use it too.
@@ -36,6 +37,17 @@ impl Model {
 
     fn version(&self) -> &str {
         self.predictor.version()
+    }
+
+    /// Returns the schema of training, with its labels.
+    fn schema(&self) -> crate::data::Schema {
+        crate::data::Schema(self.predictor.training_schema().clone())
+    }
+
+    /// Returns the objective of each label, also where the training data has decided it.
+    fn objectives(&self) -> BTreeMap<&str, String> {
+        let objectives = self.predictor.signature().objectives.iter();
+        objectives.map(|(label, objective)| (label.as_str(), variant_name(objective))).collect()
     }
 
     /// Returns the name, the kind and the length of each column that the model reads.

@@ -232,6 +232,12 @@ impl Predictor {
         self.shared.encoder.schema()
     }
 
+    /// Returns the schema of training, with its labels.
+    #[must_use]
+    pub fn training_schema(&self) -> &Schema {
+        &self.shared.trained
+    }
+
     /// Returns the raw columns that the model reads.
     #[must_use]
     pub fn columns(&self) -> &[Column] {
