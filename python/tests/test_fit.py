@@ -131,7 +131,8 @@ def test_fit_without_epochs_ends_with_the_best_model(job):
     assert job.evaluate(valid)["auc"] == max(scores)
     # An epoch has 50 steps, so the last gain lies six epochs back.
     assert scores[-7] == max(scores[:-6])
-    assert job.fit(model, train, validation=valid, seed=1)["best"]["value"] >= max(scores)
+    options = {"validation": downpour.Validation(valid, patience=2), "batch_size": 800, "seed": 1}
+    assert job.fit(model, train, **options)["best"]["value"] >= max(scores)
 
 
 @pytest.mark.parametrize("user", ["user", None])
