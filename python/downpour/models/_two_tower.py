@@ -109,7 +109,7 @@ class TwoTower(nn.Module):
         *,
         hidden: Sequence[int] | None = None,
         output_dim: int | None = None,
-        temperature: float = 0.2,
+        temperature: float = 0.15,
         uniform_negatives: int = 128,
         log_q: bool = True,
     ) -> None:
