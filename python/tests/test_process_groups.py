@@ -841,6 +841,9 @@ def fit_numbers_and_text(cluster, name, wrapper):
 
     with cluster.job(name, shards=2) as job:
         job.optimizer(wrapped, dense=torch.optim.Adam(wrapped.parameters()))
+        if wrapper == "fsdp":
+            with pytest.raises(downpour.UsageError, match="quantiles of numbers"):
+                model.numbers(next(iter(downpour.Dataset(frame, schema))))
         job.fit(wrapped, frame, schema, batch_size=16, loss=loss)
     expected = downpour.nn.NumberEncoder(schema)
     expected.fit(frame[["price"]].to_numpy())

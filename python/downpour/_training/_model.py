@@ -34,7 +34,7 @@ from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._signature import Outputs
 from downpour.errors import UsageError
-from downpour.nn import Embedding, ItemSet, _stamp
+from downpour.nn import Embedding, ItemSet, NumberEncoder, _stamp
 from downpour.nn._batch_rows import Request
 from downpour.nn._rows import (
     EmbeddingModule,
@@ -136,6 +136,9 @@ class AttachedModel:
         for child in sharded:
             # A forward pass may have left whole parameters in place of the shards.
             child.reshard()
+        for child in module.modules():
+            if isinstance(child, NumberEncoder):
+                child.has_unsynchronized_copies = bool(sharded)
         #: DistributedDataParallel waits for every parameter's gradient. FSDP rejects an empty one.
         self._needs_empty_gradients = not (self.shares_dense or sharded)
         self._find_tables()

@@ -10,6 +10,7 @@ from torch import Tensor
 from downpour._base._device import Floats
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema, SchemaSource
+from downpour.errors import UsageError
 
 _PIECES = 8
 #: Statistics from fewer rows are replaced when more rows arrive.
@@ -58,6 +59,7 @@ class NumberEncoder(torch.nn.Module):
 
     Raises:
         ValueError: A name is not a number of the schema, or a batch has other numbers.
+        UsageError: The statistics would come from the batches of each rank of `fully_shard`.
 
     Examples:
         >>> encoder = downpour.nn.NumberEncoder({"number": [{"column": "year"}]})
@@ -86,6 +88,8 @@ class NumberEncoder(torch.nn.Module):
         self.output_dim = 2 * self.input_dim + _PIECES * len(scalars)
         #: Whether a forward pass in training mode calls `observe`. A loader does that by itself.
         self.observes_batches = self.input_dim > 0
+        #: Whether other ranks have copies whose buffers nothing keeps equal, as with FSDP.
+        self.has_unsynchronized_copies = False
         self._observed: list[Floats] = []
         for name, indices in (("_columns", self._indices), ("_scalars", scalars)):
             self.register_buffer(name, torch.tensor(indices, dtype=torch.int64), persistent=False)
@@ -123,6 +127,11 @@ class NumberEncoder(torch.nn.Module):
 
     @torch.compiler.disable
     def _observe_batch(self, batch: Batch) -> None:
+        if self.has_unsynchronized_copies and not self.is_fitted():
+            raise UsageError(
+                "with fully_shard, each rank would take the quantiles of numbers from its own "
+                "batches; use job.loader, or call NumberEncoder.fit with one sample on all ranks"
+            )
         self.observes_batches = not self.observe(batch.host_numbers())
 
     def _check_width(self, width: int) -> None:
