@@ -6,7 +6,7 @@ metric (docs/guides/results.md).
 
 import posixpath
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from downpour._base import _check, _display
 from downpour._training._metric_events import Event
@@ -126,7 +126,7 @@ class WeightsAndBiases(Callback):
         >>> history = job.fit(Net(), "clicks.csv", schema, callbacks=[logger])  # doctest: +SKIP
     """
 
-    def __init__(self, **options: object) -> None:
+    def __init__(self, **options: Any) -> None:
         _display.require("wandb", "callbacks.WeightsAndBiases")
         self._options = options
         self.run: wandb.Run | None = None
@@ -136,7 +136,8 @@ class WeightsAndBiases(Callback):
 
         # With "create_new", a run that the program has opened itself stays open.
         defaults = {"name": start.job, "id": start.id, "resume": "allow", "reinit": "create_new"}
-        self.run = wandb.init(**(defaults | self._options))
+        options: dict[str, Any] = defaults | self._options
+        self.run = wandb.init(**options)
         # The client's own step cannot go back, which a job does when it restores a checkpoint.
         self.run.define_metric(_STEP, hidden=True)
         self.run.define_metric("*", step_metric=_STEP)

@@ -208,8 +208,10 @@ class History(dict[str, Any]):
             points = [(step, value) for (step, _), value in zip(validations, values, strict=True)]
             with page.chart(f"Validation {name}") as axes:
                 _plot(axes, points, "step", "model")
-                if best is not None and values[best] is not None:
-                    axes.plot(*points[best], "*", markersize=12, label=f"best {last.monitor}")
+                if best is not None and (value := values[best]) is not None:
+                    axes.plot(
+                        points[best][0], value, "*", markersize=12, label=f"best {last.monitor}"
+                    )
                 for baseline, metrics in [] if "labels" in last.report else baselines:
                     if name in metrics:
                         axes.axhline(metrics[name], linestyle="--", color=GRAY, label=baseline)
