@@ -8,6 +8,9 @@ two workers with `job.loader`, and two workers with a `DataLoader`. The workers 
 and share one server. The loader shuffles a Parquet file, and the other two have batches in memory.
 A ratio is the median over the rounds, and `auc` is the median of the loader's runs.
 
+With `--slices`, each round instead evaluates that file twice, without slices and with 20 of them.
+It compares the CPU time of the worker and the cluster together, and that of the worker alone.
+
 Requires the `downpour` package and pyarrow.
 """
 
@@ -35,6 +38,7 @@ import downpour
 
 WORKERS = 2
 WARM_UP_BATCHES = 10
+SLICES = 20
 SCHEMA = {
     "dim": EMBEDDING + 1,
     "key": [{"columns": common.KEY_COLUMNS, "table": "ids", "raw": True}],
@@ -153,11 +157,47 @@ def compare(data, rounds, depth):
     return common.summarize(results)
 
 
+def compare_slices(data, rounds):
+    """Returns the CPU time of an evaluation with slices, beside that of a plain one."""
+    table = pq.read_table(data / "train.parquet")
+    countries = pa.array([f"country {row % SLICES}" for row in range(len(table))])
+    path = data / "sliced.parquet"
+    pq.write_table(table.append_column("country", countries), path)
+    torch.set_num_threads(1)
+    with downpour.connect() as cluster:
+        job = cluster.job("sliced")
+        model = ClickModel(data)
+        job.optimizer(model)
+        processes = common.process_family()
+
+        def predict(batch):
+            return model(batch.ids(), batch.numbers)
+
+        def cpu_ns():
+            return sum(map(common.process_cpu_ns, processes)), time.process_time_ns()
+
+        def cpu_seconds(slices):
+            before = cpu_ns()
+            job.evaluate(path, SCHEMA, predict, outputs="logits", slices=slices, progress=False)
+            return [(end - start) / 1e9 for start, end in zip(before, cpu_ns(), strict=True)]
+
+        cpu_seconds(None)
+        results = []
+        for number in range(rounds):
+            plain, plain_worker = cpu_seconds(None)
+            sliced, sliced_worker = cpu_seconds("country")
+            figures = {"plain_cpu_s": plain, "sliced_cpu_s": sliced, "ratio": sliced / plain}
+            results.append(figures | {"worker_ratio": sliced_worker / plain_worker})
+            common.print_progress(f"round {number + 1}", results[-1])
+    return common.summarize(results)
+
+
 def main():
     parser = common.parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="one round of 100 batches")
     parser.add_argument("--rounds", type=int, default=5, help="default: 5")
     parser.add_argument("--depth", type=int, default=0, help="a fixed pipeline depth")
+    parser.add_argument("--slices", action="store_true", help="measure an evaluation with slices")
     parser.add_argument("--data", type=Path, help="keep the generated data in this directory")
     parser.add_argument("--work", help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -166,7 +206,8 @@ def main():
     with common.sandbox() as directory:
         data = args.data or directory
         prepare(data, 100 if args.quick else 500)
-        report = compare(data, 1 if args.quick else args.rounds, args.depth)
+        rounds = 1 if args.quick else args.rounds
+        report = compare_slices(data, rounds) if args.slices else compare(data, rounds, args.depth)
     common.print_report(report, args.output)
 
 

@@ -16,6 +16,7 @@ from downpour._evaluation import _evaluate, _retrieval
 from downpour._evaluation._history import History
 from downpour._evaluation._progressive import ProgressiveValidation
 from downpour._evaluation._report import Report
+from downpour._evaluation._slices import Slicing
 from downpour._training._compiled import CompileSource
 from downpour._training._groups import DenseSource, RuleSource, is_for_workers
 from downpour._training._loader import (
@@ -571,6 +572,8 @@ class Job:
         outputs: Outputs = None,
         sampled: bool = False,
         k: int | Sequence[int] | None = None,
+        slices: str | Sequence[str] | None = None,
+        unseen: str | Sequence[str] | None = None,
         items: Data | ArrayLike | None = None,
         exclude: Data | ArrayLike | None = None,
         item_feature: str | None = None,
@@ -597,6 +600,10 @@ class Job:
                 data either way, and a warning tells if the labels contradict this argument.
             k: The cutoffs of `recall@K`, `ndcg@K` and `hr@K`. A retrieval model ranks all items, by
                 default at 10. Any other model ranks the rows of each `group`, or else `user`.
+            slices: Columns of `data` with at most 1,000 values, which the model need not read. The
+                report's `slices` has the metrics of each value, with confidence intervals.
+            unseen: Features, such as the user and the item. Each gets a slice of the rows whose ID
+                the model has an embedding for, and one of the others.
             items: For a retrieval model, the items to rank besides those of `data`: an array of
                 IDs, or data with the item's columns. Default: the job's item set.
             exclude: For a retrieval model, the items that are not ranked for a user: (user, item)
@@ -604,8 +611,8 @@ class Job:
             item_feature: The feature with the item's ID. Default: the one in the job's `signature`,
                 or else the feature "item", or the only one besides the schema's `user`.
             shared: Whether to divide the rows among all workers that make this call at the same
-                time. Each gets the metrics of all rows. Rankings are not divided. With `predict`,
-                pass a name for that function, so that only the calls with this name share rows.
+                time. Each gets the metrics of all rows. Rankings and slices are not divided. With
+                `predict`, pass a name for that function. Only calls with this name share rows.
 
         The other arguments are those of `loader`.
 
@@ -629,13 +636,14 @@ class Job:
                 "shared=True cannot tell whether all workers pass the same `predict`; give that "
                 'function a name, as in shared="logits"'
             )
+        slicing = Slicing.checked(slices, unseen)
+        if slicing and (resolved := self.schema if schema is None else Schema(schema)):
+            schema = slicing.extend(resolved)
         loader = self.loader(data, schema, batch_size, train=False, progress=progress)
         model.network.check_if_trained()
         retrieval = _retrieval.Options(items, exclude, item_feature)
-        fields = _evaluate.evaluate(
-            self._worker, loader, retrieval, predict, outputs, k, bool(sampled), shared=shared
-        )
-        return Report(fields)
+        score = partial(_evaluate.evaluate, self._worker, loader, retrieval, predict, outputs, k)
+        return Report(score(sampled=bool(sampled), shared=shared, slicing=slicing))
 
     def log_metrics(self, metrics: Mapping[str, SupportsFloat], step: int | None = None) -> None:
         """Adds points to curves of the job's MLflow run, without waiting for the server.

@@ -262,11 +262,17 @@ def rank_by_user(
         raise ValueError("scores has a value that is NaN")
     if np.isposinf(labels).any():
         raise ValueError("labels has a value that is not finite")
-    order = known[users[known].argsort()]
+    return ranking_report(rank_lists(scores[known], labels[known], users[known], cutoffs), unit)
+
+
+def rank_lists(
+    scores: NDArray[np.float32], grades: NDArray[np.float32], owners: Keys, cutoffs: Sequence[int]
+) -> _native.Ranking:
+    order = owners.argsort()
     ranking = _native.Ranking(cutoffs)
-    for rows in np.split(order, np.flatnonzero(np.diff(users[order])) + 1):
-        ranking.add(scores[rows], labels[rows])
-    return ranking_report(ranking, unit)
+    for rows in np.split(order, np.flatnonzero(np.diff(owners[order])) + 1):
+        ranking.add(scores[rows], grades[rows])
+    return ranking
 
 
 class _Coverage(TypedDict, total=False):

@@ -15,7 +15,9 @@ from torch import Tensor
 from downpour import metrics
 from downpour._base import _check
 from downpour._evaluation import _outputs, _retrieval
+from downpour._evaluation._label_slices import LabelSlices
 from downpour._evaluation._outputs import Reading
+from downpour._evaluation._slices import Division, Slicer, Slicing
 from downpour._training._loader import Loader, ScoredLoader, Sharing, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._worker import Worker
@@ -80,23 +82,26 @@ def evaluate(
     sampled: bool = False,
     sharing: Sharing | None = None,
     shared: bool | str = False,
+    slicing: Slicing | None = None,
 ) -> dict[str, object]:
     """Returns the report for the data of a loader, with the model in evaluation mode.
 
     Args:
         sharing: This worker's role in a validation.
         shared: The argument of `Job.evaluate`.
+        slicing: The slices, for which the loader's schema has been extended.
     """
     model = worker.require_model()
     options = replace(plain.options, device=model.device, has_metrics=True, sampled=sampled)
     if k is None and any(own in RANKING_OBJECTIVES for own in plain.schema.objectives.values()):
         k = _CUTOFF_DEFAULT
-    # Rankings need all rows of a user. Rank 0 of a process group validates alone.
-    is_divisible = k is None and model.shares_dense
+    # Rankings need all rows of a user, and workers exchange only the totals of all their rows.
+    # Rank 0 of a process group validates alone.
+    is_divisible = k is None and slicing is None and model.shares_dense
 
     def score(sharing: Sharing | None) -> dict[str, object]:
         loader = ScoredLoader(worker, plain.source, plain.schema, replace(options, sharing=sharing))
-        return _report(model, loader, predict, outputs, k, retrieval)
+        return _report(model, loader, predict, outputs, k, retrieval, slicing)
 
     def score_share(sharing: Sharing | None) -> dict[str, object] | None:
         if sharing and is_divisible:
@@ -130,16 +135,20 @@ def _report(
     outputs: Outputs,
     k: int | Sequence[int] | None,
     options: _retrieval.Options,
+    slicing: Slicing | None,
 ) -> dict[str, object]:
     reading = Reading(model.native, model.module, loader.schema, outputs, predict is None)
     given = () if k is None else k if isinstance(k, Sequence) else [k]
     cutoffs = [_check.integer("k", cutoff, 1) for cutoff in given]
     function: Predict = model.module if predict is None else predict
     is_young = model.trains and model.step.pushes < _outputs.YOUNG_STEPS
-    scores = _LabelScores(loader, reading, cutoffs, is_young)
+    scores = _LabelScores(loader, reading, cutoffs, is_young, slicing is not None)
+    slicer = None if slicing is None else Slicer(model.native, loader.schema, slicing)
     retrieval = None
     with closing(iter(loader)) as batches:
         for index, read in enumerate(batches):
+            if slicer is not None:
+                slicer.add(read)
             if retrieval is not None:
                 retrieval.add(read)
                 continue
@@ -161,10 +170,12 @@ def _report(
                 )
             else:
                 scores.add(batch, _check.instance("the result of predict", results, Tensor))
+    divisions = [] if slicer is None else slicer.divisions()
     if retrieval is None:
-        report = scores.report()
+        report = scores.report(divisions)
     else:
-        report = retrieval.report(cutoffs or [_CUTOFF_DEFAULT], loader.report.get("warnings", ()))
+        warnings = loader.report.get("warnings", ())
+        report = retrieval.report(cutoffs or [_CUTOFF_DEFAULT], warnings, divisions)
     for message in _ignored_targets(loader):
         report.setdefault("warnings", []).append(message)
         _log.warning("%s", message)
@@ -191,7 +202,12 @@ class _LabelScores:
     """Passes the results for the labels to the engine, as logits or as probabilities."""
 
     def __init__(
-        self, loader: ScoredLoader, reading: Reading, cutoffs: list[int], is_young: bool
+        self,
+        loader: ScoredLoader,
+        reading: Reading,
+        cutoffs: list[int],
+        is_young: bool,
+        is_sliced: bool,
     ) -> None:
         self._loader = loader
         self._schema = loader.schema
@@ -202,6 +218,8 @@ class _LabelScores:
         self._cutoffs = cutoffs
         #: With cutoffs, each batch's scores, grades and users, by label.
         self._ranked: dict[str, list[tuple[Tensor, Tensor, Tensor]]] = {}
+        is_sampled = loader.options.sampled
+        self._sliced = LabelSlices(loader.schema, cutoffs, is_sampled) if is_sliced else None
 
     def add(self, batch: Batch, returned: Tensor) -> None:
         if not _outputs.fits_labels(self._schema, returned, len(batch)):
@@ -217,6 +235,8 @@ class _LabelScores:
         self._loader.add_results(results, self._kinds)
         if self._cutoffs:
             self._keep_for_ranking(batch, per_label)
+        if self._sliced is not None:
+            self._sliced.add(batch, results.numpy())
 
     def _decide(self, batch: Batch, returned: Tensor) -> None:
         results = _outputs.per_label(self._loader.schema, returned)
@@ -253,7 +273,7 @@ class _LabelScores:
                 rows = (result.values().clone(), grades, users.cpu())
                 self._ranked.setdefault(result.name, []).append(rows)
 
-    def report(self) -> dict[str, Any]:
+    def report(self, divisions: Sequence[Division]) -> dict[str, Any]:
         report = self._loader.report
         if self._doubt:
             warning = f"{self._doubt}. Ignore this if the model has hardly trained"
@@ -271,4 +291,7 @@ class _LabelScores:
             for section in sections:
                 section["coverage"] |= ranked.coverage
                 section.update(ranked.values)
+        if self._sliced is not None:
+            parts = [report.get("labels", {}).get(label, report) for label in self._schema.labels]
+            report["slices"] = self._sliced.slices(divisions, self._kinds, parts)
         return report

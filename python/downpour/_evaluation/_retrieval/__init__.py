@@ -10,9 +10,11 @@ from numpy.typing import ArrayLike
 
 from downpour import _native, metrics
 from downpour._base._device import Floats
+from downpour._evaluation._report import Slice
 from downpour._evaluation._retrieval._candidates import Candidates
 from downpour._evaluation._retrieval._columns import Columns
 from downpour._evaluation._retrieval._towers import Towers, Vectors
+from downpour._evaluation._slices import Division, add_ranking
 from downpour._native import PADDING
 from downpour._training._model import AttachedModel
 from downpour.data._batch import Batch
@@ -119,6 +121,32 @@ class _Queries(NamedTuple):
     excluded: _Pairs
 
 
+class _Targets(NamedTuple):
+    """The relevant items of all queries with their ranks, sorted by query and item."""
+
+    queries: Indices
+    items: Indices
+    ranks: Indices
+
+    def find(self, queries: Indices, items: Indices) -> Indices:
+        """Returns the index of each pair, or -1."""
+        return find(self.queries << 32 | self.items, queries << 32 | items)
+
+    def slices(
+        self, divisions: Sequence[Division], of_row: Indices, cutoffs: Sequence[int]
+    ) -> Iterator[Slice]:
+        """Scores the targets of each slice's rows, whose ranks depend on no other target."""
+        for division in divisions:
+            for one, members in division.slices():
+                own = np.unique(of_row[members])
+                own = own[own >= 0]
+                _, lengths = np.unique(self.queries[own], return_counts=True)
+                ranking = _native.Ranking(cutoffs)
+                ranking.add_ranks(self.ranks[own], lengths)
+                add_ranking(one, ranking)
+                yield one
+
+
 class Retrieval:
     """Collects the vectors of the evaluated rows, and ranks their items at the end."""
 
@@ -171,7 +199,9 @@ class Retrieval:
         self._parts.append(rows)
         self._samples += size
 
-    def report(self, cutoffs: Sequence[int], warnings: Sequence[str]) -> dict[str, object]:
+    def report(
+        self, cutoffs: Sequence[int], warnings: Sequence[str], divisions: Sequence[Division]
+    ) -> dict[str, object]:
         """Returns the report, which starts with the `warnings` about the data."""
         rows = _Rows(*map(np.concatenate, zip(*self._parts, strict=True)))
         self._parts.clear()
@@ -183,6 +213,8 @@ class Retrieval:
         k = min(max(cutoffs), len(candidates.keys))
         ranking = _native.Ranking(cutoffs)
         baseline = _native.Ranking(cutoffs)
+        ranked_parts = []
+        first_query = 0
         for queries in self._groups(rows, sources, query_of, k):
             relevant = queries.relevant
             lengths = relevant.lists(len(queries.vectors)).lengths
@@ -192,6 +224,9 @@ class Retrieval:
                 ranks = np.where(queries.is_unknown[relevant.rows], popular, ranks)
                 baseline.add_ranks(popular, lengths)
             ranking.add_ranks(ranks, lengths)
+            if divisions:
+                ranked_parts.append([first_query + relevant.rows, relevant.items, ranks])
+            first_query += len(queries.vectors)
         unit = "users" if is_per_user else "rows"
         ranked = metrics.ranking_report(ranking, unit)
         report: dict[str, object] = {
@@ -204,6 +239,10 @@ class Retrieval:
         if self._trained is not None:
             report["unknown_users"] = int(rows.is_unknown[sources].sum())
             report["popularity"] = metrics.ranking_report(baseline, unit).values
+        if divisions:
+            targets = _Targets(*map(np.concatenate, zip(*ranked_parts, strict=True)))
+            of_row = targets.find(query_of, candidates.positions(rows.relevant))
+            report["slices"] = list(targets.slices(divisions, of_row, cutoffs))
         for message in (own := [*candidates.warnings, *self._warnings]):
             _log.warning("%s", message)
         if warnings or own:
