@@ -333,7 +333,8 @@ class Job:
             callbacks: Objects that get the metrics on the chief, such as
                 `downpour.callbacks.TensorBoard()` (docs/guides/results.md).
             **options: Arguments of `loader`, such as `epochs` and `batch_size`. The default batch
-                size is 1,024. For small data, it is halved until an epoch has 32 steps, down to 32.
+                size is 1,024. For small data, it is halved until an epoch has 32 steps, down to 32,
+                unless the schema has a `group`.
 
         Returns:
             `train` has this worker's `epoch`, `samples` and mean `loss` for each epoch of this
@@ -513,9 +514,9 @@ class Job:
         )
         evaluate = None
         if validation is not None:
-            load = partial(
-                self.loader, schema=resolved, batch_size=_evaluate.BATCH_SIZE, train=False
-            )
+            # A list that fits into a training batch must fit into one of the validation too.
+            size = max(_evaluate.BATCH_SIZE, batch_size if "group" in resolved.spec else 0)
+            load = partial(self.loader, schema=resolved, batch_size=size, train=False)
             trained_on = None if isinstance(data, Stream) else data
             evaluate = _evaluate.validator(self._worker, validation, trained_on, load)
         new_scorer = None

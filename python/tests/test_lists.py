@@ -5,7 +5,9 @@ import itertools
 import json
 import subprocess
 import sys
+import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -466,6 +468,45 @@ def test_several_labels_stop_on_their_mean_ndcg(job, order):
     assert history["best"]["metric"] == "mean.ndcg@10"
     mean = (scores["grade"]["ndcg@10"] + scores["click"]["ndcg@10"]) / 2
     assert history["best"]["value"] == pytest.approx(mean)
+
+
+def test_the_batch_size_of_fit_covers_all_of_its_reads(cluster, job):
+    log = searches(420, 0).assign(request=0)
+    schema = search_schema("listwise")
+    history = job.fit(Ranker(), log, schema, validation=log, epochs=1, batch_size=4200)
+    assert history["validation"][0]["samples"] == 4200
+    # A worker that finds no work left reads one batch, as the example for an export.
+    with cluster.job(job.name, worker=1) as late:
+        assert not late.fit(Ranker(), log, schema, batch_size=4200)["train"]
+
+
+@pytest.mark.full
+def test_three_workers_count_each_ranked_list_once(cluster, job, tmp_path):
+    log = searches(300, 0)
+    path = write(log, tmp_path / "log.parquet")
+    barrier = threading.Barrier(3, timeout=300)
+
+    def rank(job):
+        model = Ranker()
+        history = job.fit(model, path, search_schema("listwise"), validation=path, epochs=2)
+        barrier.wait()
+        report = job.evaluate(path, shared=True)
+        barrier.wait()
+        item, match, grade = matrices(log)
+        with torch.no_grad():
+            scores = model.score(item, match)
+        ranked = grade.gather(1, scores.argsort(1, descending=True))
+        discounts = 1 / torch.arange(2, 12).log2()
+        ratios = ranked @ discounts / (grade.sort(1, descending=True).values @ discounts)
+        assert report["ndcg@10"] == pytest.approx(ratios.nanmean().item(), abs=1e-6)
+        for result in [report, *history["validation"]]:
+            assert result["samples"] == len(log)
+            assert result["coverage"]["ndcg@10"]["covered"] == grade.any(1).sum()
+        return report["ndcg@10"]
+
+    with ExitStack() as stack, ThreadPoolExecutor(3) as pool:
+        others = [stack.enter_context(cluster.job(job.name, worker=index)) for index in (1, 2)]
+        assert len(set(pool.map(rank, [job, *others]))) == 1
 
 
 def test_clicks_of_lists_have_an_auc_and_no_calibration(job):

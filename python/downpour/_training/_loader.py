@@ -49,7 +49,8 @@ class Validation:
         every: The interval, such as "1epoch", "2000steps" or "10m".
         monitor: The metric that decides which model is best. Add ":max" or ":min" to a name that
             `Job.evaluate` does not report. Default: "auc", or "rmse" for a regression, or "ndcg@10"
-            for a retrieval model. A name such as "ndcg@5" or "recall@50" also selects the cutoff.
+            for a retrieval model or a ranking objective. A name such as "ndcg@5" or "recall@50"
+            also selects the cutoff.
         min_delta: The margin by which a score must beat the best one.
         patience: Stops training after this many validations without a gain. Implies `keep_best`.
         patience_steps: A stop also needs this many steps without a gain, by all workers together.

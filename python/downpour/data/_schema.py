@@ -97,8 +97,8 @@ class Schema:
         passthrough: The type of each passthrough column, "text" or "bytes", by its name.
         parallel: The times, numbers and labels that accompany the items of a history.
         labels: The names of the labels.
-        objectives: "binary", "regression" or "multiclass", for each label whose settings decide
-            that.
+        objectives: "binary", "regression", "multiclass", "pairwise" or "listwise", for each label
+            whose settings decide that.
         classes: The classes of each multiclass label, as strings. `Batch.labels` has their indices.
         output_widths: The number of columns that a model returns for each label: one, or one for
             each class.
