@@ -65,6 +65,8 @@ pub static INHERITED_POSITIONS: Attached<Vec<v1::StreamPosition>> = Attached {
     decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
     encode: |positions| serde_json::to_vec(positions).expect("positions serialize to JSON"),
 };
+/// The `Schema::lists_id` of the source of the job's warm start, if that was behind its stream.
+pub static INHERITED_LISTS: Property<u64> = Property::plain("inherited-lists");
 /// The data that the source of the job's warm start, and its own sources, had trained on.
 pub static INHERITED_RUNS: Attached<InheritedRuns> = Attached {
     key: "inherited-runs",

@@ -10,6 +10,7 @@ use downpour_core::protocol::task_queue::order_id;
 use downpour_core::setting::Setting;
 use downpour_data::DataCheck;
 use downpour_data::stream::Start;
+use downpour_model::properties::INHERITED_LISTS;
 use downpour_proto::v1;
 
 use super::{TrainBuilder, Validation};
@@ -89,7 +90,7 @@ impl TrainBuilder {
     fn require_same_lists(&self, stream: &StreamSource, layout: &Layout) -> Result<()> {
         // This is read after the queue, because a worker stores its schema before it cuts a task.
         let stored = self.job.model_record().read_model()?;
-        if stored.schema.is_none_or(|schema| schema.has_same_lists(&layout.schema)) {
+        if stored.schema.is_none_or(|schema| schema.lists_id() == layout.schema.lists_id()) {
             return Ok(());
         }
         Err(Error::usage(format!(
@@ -122,6 +123,17 @@ impl TrainBuilder {
                 );
             }
             let inherited = all.into_iter().flatten().find(|position| position.data == opened.id());
+            if inherited.is_some() && is_new {
+                let lists = self.job.connection().properties().get(INHERITED_LISTS)?;
+                if lists.is_some_and(|id| id != layout.schema.lists_id()) {
+                    tracing::warn!(
+                        "the source of the warm start was in the middle of {}, with another \
+                         `group` or `where`, so this job may lose or repeat records of the \
+                         unfinished tasks; to avoid that, train the source to the stream's end",
+                        stream.path
+                    );
+                }
+            }
             tasks.settle(
                 self.job.connection(),
                 None,

@@ -84,11 +84,10 @@ impl Schema {
         self.condition.as_ref().map_or(0, super::Filter::id) ^ group
     }
 
-    /// Returns true if `other` finds the same lists in any data, or if neither has a `group`.
+    /// Returns a hash of the settings that decide which rows form a list, or 0 without a `group`.
     #[must_use]
-    pub fn has_same_lists(&self, other: &Self) -> bool {
-        let has_lists = self.spec.group.is_some() || other.spec.group.is_some();
-        !has_lists || self.selection_id() == other.selection_id()
+    pub fn lists_id(&self) -> u64 {
+        if self.spec.group.is_some() { self.selection_id() } else { 0 }
     }
 
     /// Returns the rows of `chunk` that meet the condition, or `None` if the schema has none.

@@ -75,9 +75,7 @@ impl<'a> Copier<'a> {
         let state = connection.session().state();
         let specs = state.view.variables.iter().map(|variable| &variable.spec);
         let shapes = specs.map(|spec| (spec.name.clone(), (&spec.shape).into()));
-        let model = model.model()?;
-        let plan = Plan::new(warm_start, &source, &model, &shapes.collect())?;
-        super::positions::warn_of_other_lists(&source, &model);
+        let plan = Plan::new(warm_start, &source, &model.model()?, &shapes.collect())?;
         tracing::info!("warm start from {}", source.name());
         let parts = pinned.map_or(1, |pinned| pinned.parts);
         let copier = Self {

@@ -6,8 +6,7 @@ use downpour_core::hash::{mix64, salt};
 use downpour_core::id::ShardId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::task_queue::{StreamPosition, TaskQueue};
-use downpour_model::ModelSpec;
-use downpour_model::properties::{INHERITED_POSITIONS, INHERITED_RUNS};
+use downpour_model::properties::{INHERITED_LISTS, INHERITED_POSITIONS, INHERITED_RUNS};
 use downpour_proto::v1;
 
 use crate::connection::Connection;
@@ -90,21 +89,6 @@ impl Positions {
     }
 }
 
-/// Warns if a checkpoint is in the middle of a stream whose tasks were cut for other lists.
-pub(super) fn warn_of_other_lists(source: &SavedModel, model: &ModelSpec) {
-    let Some((_, manifest)) = source.checkpoint() else { return };
-    let (Some(old), Some(new)) = (&source.model().schema, &model.schema) else { return };
-    let stream = manifest.task_queue.as_ref().and_then(TaskQueue::stream);
-    if stream.is_some_and(|stream| stream.lag_records() > 0) && !old.has_same_lists(new) {
-        tracing::warn!(
-            "{} was saved in the middle of a stream, with another `group` or `where`; if the new \
-             job goes on in that stream, it may lose or repeat records of the unfinished tasks. To \
-             avoid that, let the source train to the stream's end first",
-            source.name()
-        );
-    }
-}
-
 /// Stores how far a checkpoint had read its streams, and what it had trained before them.
 pub(super) fn inherit(connection: &Connection, source: &SavedModel) -> Result<()> {
     let Some((repository, manifest)) = source.checkpoint() else { return Ok(()) };
@@ -113,6 +97,12 @@ pub(super) fn inherit(connection: &Connection, source: &SavedModel) -> Result<()
     let Positions { streams, marks } = Positions::read(connection.cluster(), source, shards)?;
     for (step, marked) in marks {
         connection.cluster().block_on_interruptible(session.mark(step, &marked))?;
+    }
+    let unfinished = manifest.task_queue.as_ref().filter(|queue| !queue.is_finished());
+    if unfinished.and_then(TaskQueue::stream).is_some_and(|stream| stream.lag_records() > 0)
+        && let Some(schema) = &source.model().schema
+    {
+        connection.properties().set(INHERITED_LISTS, Some(&schema.lists_id()))?;
     }
     let content = INHERITED_RUNS.saved_content(repository, manifest);
     let content = connection.cluster().block_on_interruptible(content)?;
