@@ -165,6 +165,21 @@ def test_workers_take_the_same_quantiles_from_sorted_data(cluster, job, tmp_path
     assert year_range(first) == (1990, 2024)
 
 
+def test_a_warm_start_in_another_unit_warns(cluster, job):
+    def warnings_of(job, schema):
+        job.fit(DLRM(schema, hidden=[4]), sales(100), batch_size=100, epochs=2)
+        return [warning for warning in job.warnings if "far outside the range" in warning]
+
+    assert not warnings_of(job, SCHEMA)
+    centered = SCHEMA | {"number": [{"column": "year", "mean": 2000}, {"column": "price"}]}
+    with cluster.job(f"{job.name}-old", warm_start=f"job:{job.name}") as warm:
+        [warning] = warnings_of(warm, centered)
+    assert warning.startswith("number 'year'")
+    options = {"warm_start": f"job:{job.name}", "warm_start_variables": ["!*.statistics"]}
+    with cluster.job(f"{job.name}-new", **options) as warm:
+        assert not warnings_of(warm, centered)
+
+
 def test_later_runs_keep_the_quantiles_of_their_weights(cluster, job, tmp_path):
     def fit(job, first_year):
         model = DLRM(SCHEMA, hidden=[4])

@@ -496,7 +496,7 @@ class Loader:
                     self._check_model(model)
                     self._worker.training_source = self.source
                     model.loader_device = self.options.device
-                    statistics = NumberStatistics(model.module, self.schema)
+                    statistics = NumberStatistics(model.module, self.schema, model.native.warn)
                     longest = 0
                 elif isinstance(message, Sample):
                     statistics.apply(message)
@@ -559,7 +559,8 @@ class Loader:
         paths, self._paths = self._paths, None
         if trains and paths is not None:
             is_stream = isinstance(self.source, Stream)
-            statistics = NumberStatistics(model.module, self.schema, paths, is_stream)
+            warn = model.native.warn
+            statistics = NumberStatistics(model.module, self.schema, warn, paths, is_stream)
         try:
             if leader is not None:
                 leader.send(_dispatch.Start(self.schema.spec, self.batch_size))

@@ -4,6 +4,7 @@ All workers draw the same sample from the same files. The statistics then travel
 like any change of a buffer, and a job that has them keeps them.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -13,6 +14,9 @@ from downpour import _native
 from downpour._base._device import Floats
 from downpour.data._schema import Schema
 from downpour.nn import NumberEncoder
+
+#: The first batch, and then one in this many, is compared with the statistics.
+_CHECK_INTERVAL = 1024
 
 
 @dataclass(frozen=True)
@@ -25,9 +29,10 @@ class Sample:
 
 
 class NumberStatistics:
-    """The encoders that still lack statistics, during one iteration over a training loader.
+    """The encoders of a model, during one iteration over a training loader.
 
     Args:
+        warn: Gets the message about each number that the statistics no longer suit.
         paths: The data to sample. The other ranks of a group get the samples of rank 0 instead.
     """
 
@@ -35,18 +40,23 @@ class NumberStatistics:
         self,
         module: torch.nn.Module,
         schema: Schema,
+        warn: Callable[[str], None],
         paths: _native.Paths | None = None,
         is_stream: bool = False,
     ) -> None:
         self._schema = schema
         self._unsampled = paths
         self._is_stream = is_stream
-        self._open = [
+        self._warn = warn
+        self._batches = 0
+        self._encoders = [
             child
             for child in module.modules()
             if isinstance(child, NumberEncoder) and child.schema.numbers == schema.numbers
         ]
-        for encoder in self._open:
+        #: Those that may still lack statistics.
+        self._open = self._encoders
+        for encoder in self._encoders:
             encoder.observes_batches = False
 
     def update(self, columns: _native.Columns) -> Sample | None:
@@ -54,6 +64,9 @@ class NumberStatistics:
 
         The model must have the job's current buffers, because another worker may have been first.
         """
+        if self._batches % _CHECK_INTERVAL == 0:
+            self._check_ranges(columns)
+        self._batches += 1
         self._open = [encoder for encoder in self._open if not encoder.is_fitted()]
         if not self._open:
             return None
@@ -63,10 +76,20 @@ class NumberStatistics:
             self._unsampled = None
         is_complete = len(rows) > 0 and not self._is_stream
         if not len(rows):
-            rows = np.where(columns.missing_numbers > 0, np.float32(np.nan), columns.numbers)
+            rows = _numbers_of(columns)
         sample = Sample(rows.reshape(-1, len(self._schema.numbers)), is_complete)
         self.apply(sample)
         return sample
+
+    def _check_ranges(self, columns: _native.Columns) -> None:
+        for encoder in self._encoders:
+            rows = _numbers_of(columns).reshape(columns.size, len(self._schema.numbers))
+            for name in encoder.out_of_range(rows):
+                self._warn(
+                    f"number {name!r} is far outside the range in which the model first saw it, so "
+                    "all its values in a batch give the same input; restore its unit, or "
+                    "warm-start a new job with warm_start_variables=['!*.statistics']"
+                )
 
     def apply(self, sample: Sample) -> None:
         if sample.is_complete:
@@ -75,3 +98,7 @@ class NumberStatistics:
             self._open = []
         else:
             self._open = [encoder for encoder in self._open if not encoder.observe(sample.rows)]
+
+
+def _numbers_of(columns: _native.Columns) -> Floats:
+    return np.where(columns.missing_numbers > 0, np.float32(np.nan), columns.numbers)

@@ -21,6 +21,8 @@ _FINAL = 2 * _ROWS_MIN
 _TRIMMED = 0.001
 #: The largest magnitude of a standardized value.
 _VALUE_MAX = 6.0
+#: Fewer distinct values than this may all be clipped by chance.
+_CLIPPED_MIN = 8
 #: The limit of all statistics. No `float32` overflows if one this large is subtracted from it.
 _STATISTIC_MAX = 1e30
 
@@ -124,6 +126,22 @@ class NumberEncoder(torch.nn.Module):
         if is_fitted := self.is_fitted():
             self._observed = []
         return is_fitted
+
+    def out_of_range(self, sample: ArrayLike) -> list[str]:
+        """Names the numbers whose values in a sample differ, but are all clipped.
+
+        Args:
+            sample: Rows like those of `Batch.numbers`, but with NaN for a missing number.
+        """
+        values = np.asarray(sample, np.float64)
+        statistics = self.statistics.to("cpu", torch.float64).numpy()
+        names = []
+        for own, index in zip(statistics, self._indices, strict=True):
+            distinct = np.unique(values[np.isfinite(values[:, index]), index])
+            is_clipped = np.abs(distinct - own[_MEAN]) * own[_SCALE] > _VALUE_MAX
+            if own[_ROWS] >= _ROWS_MIN and len(distinct) >= _CLIPPED_MIN and is_clipped.all():
+                names.append(self.schema.numbers[index])
+        return names
 
     @torch.compiler.disable
     def _observe_batch(self, batch: Batch) -> None:
