@@ -38,7 +38,7 @@ from downpour._training._worker import Worker
 from downpour.callbacks import Callback
 from downpour.data import _signature
 from downpour.data._batch import Batch
-from downpour.data._schema import Schema, SchemaSource
+from downpour.data._schema import RANKING_OBJECTIVES, Schema, SchemaSource
 from downpour.data._signature import Outputs, Signature
 from downpour.data._source import Data, Source
 from downpour.data._stream import Stream, as_stream
@@ -489,6 +489,14 @@ class Job:
             raise ValueError("a stream can only be trained on; evaluate on finished data")
         if isinstance(data, Stream) and drop_last:
             raise ValueError("drop_last would skip every record of a quiet stream; leave it out")
+        is_ranked = any(
+            resolved.objectives.get(own) in RANKING_OBJECTIVES for own in resolved.labels[:1]
+        )
+        if isinstance(data, Stream) and data.has_limit and is_ranked:
+            raise ValueError(
+                "a stream's quality limit needs probabilities, but the first label has a ranking "
+                "objective; put a binary label first, or omit the limit and pass `validation`"
+            )
         if drop_last and "group" in resolved.spec:
             raise ValueError("drop_last cannot give batches of whole lists one size; leave it out")
         source = data if isinstance(data, Stream) else resolved.open(data, trains=train)

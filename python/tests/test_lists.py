@@ -519,6 +519,14 @@ def test_clicks_of_lists_have_an_auc_and_no_calibration(job):
     assert report["calibration"] is None
 
 
+def test_a_ranked_stream_refuses_a_quality_limit(job, tmp_path):
+    (tmp_path / "log").mkdir()
+    write(searches(20, 0), tmp_path / "log/a.parquet")
+    stream = downpour.Stream(tmp_path / "log", follow=False, min_auc=0.6)
+    with pytest.raises(ValueError, match="put a binary label first"):
+        job.fit(Ranker(), stream, search_schema("listwise"))
+
+
 def test_a_negative_grade_is_an_error(job):
     log = searches(20, 0).assign(grade=lambda log: log.grade - 1)
     with pytest.raises(downpour.DataError, match="negative"):
