@@ -8,6 +8,7 @@ from typing import NamedTuple, TypedDict, TypeVar
 
 from downpour import _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
 from downpour._base import _check
+from downpour._importance import Importance, ImportanceReport
 from downpour.data import _frames
 from downpour.data._source import Data, Source
 from downpour.errors import ModelError, UsageError
@@ -160,13 +161,53 @@ class Model:
         report: DriftReport = json.loads(self.native.drift(self._stream(frame)))
         return report
 
+    def importance(
+        self,
+        frame: object,
+        label: str | None = None,
+        *,
+        metric: str | None = None,
+        repeats: int = 5,
+        seed: int = 0,
+    ) -> ImportanceReport:
+        """Measures how much worse a metric becomes when each input column is shuffled in turn.
+
+        It scores the frame `repeats` times for each column, so pass a sample of large data
+        (docs/reference/evaluation.md#importance). Source: Breiman, "Random Forests", 2001.
+
+        Args:
+            frame: As in `predict`, with the label's column too. Use rows that were not trained on.
+            label: The label to score. Default: the first.
+            metric: "logloss" (default) or "auc" for a binary or a multiclass label. A regression
+                has "rmse", and a ranking objective has "ndcg@10".
+            repeats: The number of shuffles of each column, at least 2.
+            seed: The seed of the shuffles.
+
+        Returns:
+            The `label`, the `metric`, its `baseline` without a shuffle, the number of `rows` that
+            count, and `features`, with the most important first. Each has a `name`, the `columns`
+            that were shuffled together, the mean `importance`, and its `std` over the shuffles.
+
+        Raises:
+            DataError: A column is absent, a value is invalid, or the metric is undefined.
+            UsageError: The model predicts no label, as is the case for a retriever.
+
+        Examples:
+            >>> job = cluster.job("explained")
+            >>> history = job.fit(Net(), "clicks.csv", schema)
+            >>> summary = job.export("explained")
+            >>> rows = {"user": ["ada", "alan"], "item": ["book", "pen"], "price": [4.5, 1.5]}
+            >>> report = downpour.load("explained").importance(rows | {"click": [1, 0]})
+            >>> report["metric"], report["rows"]
+            ('logloss', 2)
+        """
+        repeats = _check.integer("repeats", repeats, 2)
+        seed = _check.integer("seed", seed, 0, 2**64 - 1)
+        return Importance(self.native, label, metric).measure(frame, repeats, seed)
+
     def _stream(self, frame: object, outputs: Sequence[int] = ()) -> object:
         present = _frames.column_names(frame, "frame")
-        names = []
-        for column in self.native.columns_for(outputs):
-            spellings = [column, *self._aliases.get(column, ())]
-            found = [name for name in spellings if _frames.parent(name, present) is not None]
-            names += found or [column]
+        names = _frames.spellings(self.native.columns_for(outputs), self._aliases, present)
         return _frames.select(frame, names).__arrow_c_stream__()
 
     def __reduce__(self) -> tuple[Callable[[str, str], "Model"], tuple[str, str]]:

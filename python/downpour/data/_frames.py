@@ -66,6 +66,24 @@ def select(frame: object, names: Sequence[str], subject: str = "input") -> _Arro
         raise DataError(f"{subject}: {error}") from None
 
 
+def to_table(frame: object, names: Sequence[str], subject: str) -> pa.Table:
+    """Like `select`, but always returns an Arrow table."""
+    selected = select(frame, names, subject)
+    # Unlike its stream, the `to_arrow` of Polars avoids types that older Parquet writers lack.
+    return selected.to_arrow() if hasattr(selected, "to_arrow") else pa.table(selected)
+
+
+def spellings(
+    columns: Sequence[str], aliases: Mapping[str, Sequence[str]], present: Sequence[Hashable]
+) -> list[str]:
+    """Returns the names under which a frame has some columns. An absent column keeps its own."""
+    names = []
+    for column in columns:
+        known = [column, *aliases.get(column, ())]
+        names += [name for name in known if parent(name, present) is not None] or [column]
+    return names
+
+
 def records(frame: object, name: str) -> "pa.Array | None":
     """Converts a column of Python dictionaries to structs, as pandas does for a Parquet file."""
     if isinstance(frame, Mapping) or _is_pandas(frame):

@@ -34,19 +34,13 @@ def take(
         else:
             absent = {name for name in names if _frames.parent(name, present) is None}
             wanted = [name for name in names if name not in absent or name not in optional]
-            table = _table(argument, frame, wanted)
+            table = _frames.to_table(frame, wanted, argument)
         if not table.num_rows:
             raise DataError(f"{argument}: the frame has no rows")
         return _write(table.replace_schema_metadata())
     except pa.ArrowException as error:
         fix = "convert that column to numbers, text or lists"
         raise DataError(f"{argument}: the frame cannot be read ({error}); {fix}") from None
-
-
-def _table(argument: str, frame: object, names: Sequence[str]) -> pa.Table:
-    selected = _frames.select(frame, names, argument)
-    # Unlike its stream, the `to_arrow` of Polars avoids types that older Parquet writers lack.
-    return selected.to_arrow() if hasattr(selected, "to_arrow") else pa.table(selected)
 
 
 def _all_columns(argument: str, frame: object, present: Sequence[Hashable]) -> pa.Table:
@@ -56,7 +50,9 @@ def _all_columns(argument: str, frame: object, present: Sequence[Hashable]) -> p
             raise DataError(f"{argument}: the frame's column {name!r} must have a string as name")
         try:
             column = _frames.records(frame, name)
-            columns[name] = _table(argument, frame, [name])[0] if column is None else column
+            if column is None:
+                column = _frames.to_table(frame, [name], argument)[0]
+            columns[name] = column
         except DataError as error:
             _log.warning("left out %r: %s", name, error)
     return pa.table(columns)

@@ -1,0 +1,237 @@
+"""Measures how much an export relies on each column (docs/reference/evaluation.md#importance)."""
+
+from collections.abc import Sequence
+from typing import NamedTuple, TypedDict
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from downpour import _native
+from downpour.data import _frames
+from downpour.data._schema import RANKING_OBJECTIVES, Schema
+from downpour.errors import DataError, ModelError, UsageError
+
+_Floats = NDArray[np.float32]
+_Integers = NDArray[np.int64]
+
+#: The metrics for each objective. The first is the default.
+_METRICS = {
+    "binary": ("logloss", "auc"),
+    "multiclass": ("logloss", "auc"),
+    "regression": ("rmse",),
+    **dict.fromkeys(RANKING_OBJECTIVES, ("ndcg@10",)),
+}
+_LOSSES = ("logloss", "rmse")
+#: An added column, which tells the rows that the schema's `where` has kept.
+_ROW = "downpour_row"
+_READ_ROWS = 1 << 16
+#: A 32-bit probability that is closer to 1 than this is rounded to 1.
+_PROBABILITY_GAP = float(np.finfo(np.float32).eps) / 4
+
+
+class ColumnImportance(TypedDict):
+    """How much worse a metric becomes when a column is shuffled."""
+
+    name: str
+    #: The columns that were shuffled together, of which `name` is the first.
+    columns: list[str]
+    importance: float
+    std: float
+
+
+class ImportanceReport(TypedDict):
+    """The result of `Model.importance`."""
+
+    label: str
+    metric: str
+    baseline: float
+    rows: int
+    features: list[ColumnImportance]
+
+
+class _Targets(NamedTuple):
+    """The rows of a frame that count, and what a metric needs of them."""
+
+    rows: _Integers
+    labels: _Floats
+    weights: _Floats
+    groups: _Integers
+
+
+class Importance:
+    """The permutation importance for one label of an export (Breiman, "Random Forests", 2001)."""
+
+    def __init__(self, model: _native.Model, label: str | None, metric: str | None) -> None:
+        self._model = model
+        self._schema = Schema(model.schema())
+        self._aliases = model.aliases()
+        outputs = [name for name, _, _ in model.outputs()]
+        labels = list(self._schema.labels)
+        predicted = [name for name in labels if name in outputs]
+        if not predicted:
+            raise UsageError(
+                f"importance needs an output that is named after a label, but the labels are "
+                f"{labels} and the outputs {outputs}; export a model that predicts a label"
+            )
+        self.label = predicted[0] if label is None else label
+        if self.label not in predicted:
+            raise UsageError(f"the model predicts no label {label!r}; it predicts {predicted}")
+        self._output = outputs.index(self.label)
+        self._objective = (model.objectives() | self._schema.objectives).get(self.label, "binary")
+        known = _METRICS[self._objective]
+        self._metric = known[0] if metric is None else metric
+        if self._metric not in known:
+            raise ValueError(
+                f"metric must be one of {list(known)} for the {self._objective} label "
+                f"{self.label!r}, got {metric!r}"
+            )
+
+    def measure(self, frame: object, repeats: int, seed: int) -> ImportanceReport:
+        present = _frames.column_names(frame, "frame")
+        inputs = self._model.columns_for([self._output])
+        table = _table(frame, _frames.spellings(inputs, self._aliases, present))
+        targets = self._targets(frame, len(table))
+        table = table.take(targets.rows)
+        baseline = self._score(table, targets)
+        sign = 1 if self._metric in _LOSSES else -1
+        features = []
+        for columns in self._linked(table.column_names):
+            # All columns get the same shuffles, which makes their differences less noisy.
+            random = np.random.default_rng(seed)
+            changes = []
+            for _ in range(repeats):
+                order = random.permutation(len(table))
+                shuffled = table
+                for name in columns:
+                    index = table.column_names.index(name)
+                    shuffled = shuffled.set_column(
+                        index, table.field(name), table[name].take(order)
+                    )
+                changes.append(sign * (self._score(shuffled, targets) - baseline))
+            mean = float(np.mean(changes))
+            std = float(np.std(changes, ddof=1))
+            features.append(
+                ColumnImportance(name=columns[0], columns=columns, importance=mean, std=std)
+            )
+        features.sort(key=lambda feature: -feature["importance"])
+        return ImportanceReport(
+            label=self.label,
+            metric=self._metric,
+            baseline=baseline,
+            rows=len(table),
+            features=features,
+        )
+
+    def _label_schema(self) -> Schema:
+        """Returns a schema that reads only the label, as training does, and the row's number."""
+        whole = self._schema.to_dict()
+        kept = ["missing", "where", "weight"]
+        if self._objective in RANKING_OBJECTIVES:
+            kept.append("group")
+        spec = {name: whole[name] for name in kept if name in whole}
+        label = whole["label"][self._schema.labels.index(self.label)]
+        spec["label"] = [label | {"optional": True}]
+        spec["key"] = [{"column": _ROW, "raw": True, "dim": 1}]
+        used = Schema(spec).native.columns()
+        sections = [section for section in whole.get("column", ()) if section["name"] in used]
+        return Schema(spec | {"column": [*sections, {"name": _ROW, "missing": []}]})
+
+    def _targets(self, frame: object, count: int) -> _Targets:
+        schema = self._label_schema()
+        present = _frames.column_names(frame, "frame")
+        names = [name for name in schema.native.columns() if name != _ROW]
+        weight = schema.spec.get("weight")
+        names = _frames.spellings(names, self._aliases, present)
+        if weight is not None and _frames.parent(weight, present) is None and weight in names:
+            names.remove(weight)
+        source = schema.open(_table(frame, names).append_column(_ROW, [np.arange(count)]))
+        paths = _native.Paths(source.paths, [])
+        reader = _native.Reader(paths, schema.native, (_READ_ROWS, None, 0), (0, 1), False)
+        parts = []
+        while batch := reader.next():
+            weights = batch.weights if batch.weights.size else np.ones(batch.size, np.float32)
+            groups = batch.groups if batch.groups.size else np.zeros(batch.size, np.int64)
+            counts = ~np.isnan(batch.labels) & (weights > 0)
+            parts.append([own[counts] for own in (batch.values, batch.labels, weights, groups)])
+        if not any(len(part[0]) for part in parts):
+            raise DataError(f"frame: no row has the label {self.label!r} and a positive weight")
+        return _Targets(*map(np.concatenate, zip(*parts, strict=True)))
+
+    def _linked(self, present: Sequence[str]) -> list[list[str]]:
+        """Groups the columns whose values make sense only in the same row."""
+        # A selection has one section for each key column, in the order of the features.
+        schema = Schema(self._schema.native.select(self._schema.native.all_columns()))
+        keys = dict(
+            zip(
+                (own.name for own in schema.features), schema.to_dict().get("key", ()), strict=False
+            )
+        )
+        column_of = {name: section["columns"] for name, section in keys.items()}
+        links = [[name] for name in self._aliases]
+        for name, section in keys.items():
+            weights = section.get("weights", "").replace("{column}", column_of[name])
+            links.append([column_of.get(section.get("along"), ""), column_of[name], weights])
+        for section in schema.spec.get("parallel", ()):
+            links.append([column_of[section["along"]], section["column"], section.get("now", "")])
+        groups = [[name] for name in present]
+        for link in links:
+            spelled = _frames.spellings([name for name in link if name], self._aliases, present)
+            members = [_frames.parent(name, present) for name in spelled]
+            joined = [group for member in members for group in groups if member in group]
+            if joined:
+                groups = [group for group in groups if group not in joined]
+                groups.append(list(dict.fromkeys(name for group in joined for name in group)))
+        return groups
+
+    def _score(self, table: pa.Table, targets: _Targets) -> float:
+        [predictions] = self._model.predict(table.__arrow_c_stream__(), [self._output])
+        if not np.isfinite(predictions).all():
+            raise ModelError(f"the model's output {self.label!r} has a value that is not finite")
+        name = "log_loss" if self._metric == "logloss" else self._metric
+        classes = len(self._schema.classes.get(self.label, ()))
+        if predictions.size != len(targets.rows) * (classes or 1):
+            raise UsageError(f"the model's output {self.label!r} lacks the shape of that label")
+        if self._objective in RANKING_OBJECTIVES:
+            ranking = _native.Ranking([int(self._metric.partition("@")[2])])
+            starts = np.flatnonzero(np.diff(targets.groups)) + 1
+            for rows in np.split(np.arange(len(predictions)), starts):
+                ranking.add(predictions[rows], targets.labels[rows])
+            value = ranking.by_name()[name]
+        elif self._objective == "regression":
+            value = _native.metric(name, [predictions, targets.labels, targets.weights], None)
+        else:
+            columns = [self._logits(predictions, targets), targets.labels, targets.weights]
+            if classes:
+                value = _native.class_metric(name, columns, classes)
+            else:
+                value = _native.metric(name, columns, None)
+        if value is None:
+            raise DataError(f"frame: {self._metric} is undefined, because all labels are equal")
+        return value
+
+    def _logits(self, predictions: _Floats, targets: _Targets) -> _Floats:
+        if predictions.min() < 0 or predictions.max() > 1:
+            raise UsageError(
+                f"the model's output {self.label!r} is not a probability; export it without "
+                "outputs='values'"
+            )
+        chances = predictions.ravel().astype(np.float64)
+        chances = chances.clip(np.finfo(np.float32).tiny, 1 - _PROBABILITY_GAP)
+        if self._objective == "binary":
+            is_valid = (targets.labels >= 0) & (targets.labels <= 1)
+            if self._metric == "auc":
+                is_valid = np.isin(targets.labels, (0, 1))
+            if not is_valid.all():
+                raise DataError(f"frame: the binary label {self.label!r} must be 0 or 1")
+            chances /= 1 - chances
+        return np.log(chances).astype(np.float32)
+
+
+def _table(frame: object, names: Sequence[str]) -> pa.Table:
+    table = _frames.to_table(frame, names, "frame")
+    # pyarrow cannot select from string views.
+    views = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
+    return table.cast(
+        pa.schema(own.with_type(views.get(own.type, own.type)) for own in table.schema)
+    )
