@@ -843,7 +843,7 @@ def fit_numbers_and_text(cluster, name, wrapper):
         job.optimizer(wrapped, dense=torch.optim.Adam(wrapped.parameters()))
         if wrapper == "fsdp":
             with pytest.raises(downpour.UsageError, match="quantiles of numbers"):
-                model.numbers(next(iter(downpour.Dataset(frame, schema))))
+                model.numbers(next(iter(downpour.Dataset(frame, schema, shard=False))))
         job.fit(wrapped, frame, schema, batch_size=16, loss=loss)
     expected = downpour.nn.NumberEncoder(schema)
     expected.fit(frame[["price"]].to_numpy())
