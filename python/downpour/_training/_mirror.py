@@ -28,6 +28,7 @@ from downpour._training._variables import (
 )
 from downpour._training._writes import WriteDetector
 from downpour.errors import UsageError
+from downpour.nn import NumberEncoder
 
 #: The names and shapes of variables, their initial values, and their rule.
 DenseGroup = tuple[list[tuple[str, torch.Size]], list[Floats], Definition | None]
@@ -104,9 +105,15 @@ class Mirror:
         self._detector: WriteDetector | None = None
         #: Whether a step that was pushed late has found that the program changed one of them.
         self._has_late_write = False
-        #: Whether a step has changed a merged buffer. The next step must then see that change, so
-        #: no step may be pushed late.
-        self.has_changing_buffers = False
+        #: Whether a step has changed a merged buffer that may change again.
+        self._has_changing_buffers = False
+        #: Whether a step that was pushed late has left the change of one for the next step.
+        self._has_late_change = False
+
+    @property
+    def must_push_at_once(self) -> bool:
+        """Whether the next step has to see this step's changes of merged buffers."""
+        return self._has_changing_buffers or self._has_late_change
 
     @property
     def parameters(self) -> list[Variable]:
@@ -427,6 +434,7 @@ class Mirror:
         self._store_finite(reading.assignments)
         self._store_counts(reading)
         self._forget_statistics()
+        self._has_late_change = False
         updates = []
         for index, variable in enumerate(self.variables):
             if isinstance(variable, MergedBuffer):
@@ -434,7 +442,8 @@ class Mirror:
                 if values is None or not has_changes(values):
                     continue
                 variable.forget_changes()
-                self.has_changing_buffers = True
+                # The statistics of numbers are set once.
+                self._has_changing_buffers |= not isinstance(variable.module, NumberEncoder)
             elif variable.momentum:
                 values = variable.observed(variable.expected(), reading.values[variable])
             else:
@@ -471,7 +480,7 @@ class Mirror:
         """Takes what the reading of `late_updates` has found. The next step may have begun."""
         self._store_counts(reading)
         self._has_late_write |= any(reading.has_writes.values())
-        self.has_changing_buffers |= any(map(has_changes, reading.changes.values()))
+        self._has_late_change |= any(map(has_changes, reading.changes.values()))
         self._late_deferred = {}
         for buffer, given in reading.assignments.items():
             if self._store is not None and _is_assignment(given):

@@ -485,7 +485,7 @@ class Step:
             is_late = self._may_overlap and self.owner is None and transfer.start()
             # The device has this step to work on, so waiting for the earlier one leaves it busy.
             self.finish_push()
-            is_late &= not self._mirror.has_changing_buffers
+            is_late &= not self._mirror.must_push_at_once
             if not is_late:
                 transfer.receive()
                 _deliver(reads)
