@@ -59,7 +59,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("apply-overflow", 1),
     ("count-stops", 1),
     ("install-stale-row", 9),
-    ("snapshot-misses-spilled-row", 9),
+    ("snapshot-misses-spilled-row", 10),
     ("ignore-row-checksum", 18),
 ];
 const SEARCH_SEEDS: &str = "1..101";

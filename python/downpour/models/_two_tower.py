@@ -13,6 +13,8 @@ from downpour.nn import ItemSet, NumberEncoder
 
 _HIDDEN_DEFAULT = (128,)
 _OUTPUT_DIM_DEFAULT = 64
+#: The size of new rows. Larger numbers would decide the direction of a vector, and slow the start.
+_NUMBER_SCALE = 0.1
 
 
 def _id_dim(schema: Schema, exclude: Collection[str], item_table: str) -> int | None:
@@ -59,7 +61,8 @@ class Tower(nn.Module):
         if self.adds_features:
             inputs = inputs.unflatten(1, (len(self.tables.output_dims), -1)).sum(1)
         if self.numbers.output_dim:
-            inputs = torch.cat([inputs, self.numbers(batch).to(inputs.dtype)], 1)
+            numbers = _NUMBER_SCALE * self.numbers(batch)
+            inputs = torch.cat([inputs, numbers.to(inputs.dtype)], 1)
         return F.normalize(self.mlp(inputs), dim=1)
 
 
