@@ -164,7 +164,7 @@ fn documented_schemas_are_valid() {
     let blocks = manual.split("```toml\n").skip(1).filter_map(|block| block.split("```").next());
     assert_eq!(
         blocks.map(|block| schema(block).columns().len()).collect::<Vec<_>>(),
-        [40, 3, 1, 2, 2]
+        [40, 3, 1, 2, 2, 1, 4]
     );
 }
 
