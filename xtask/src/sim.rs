@@ -60,7 +60,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("count-stops", 1),
     ("install-stale-row", 9),
     ("snapshot-misses-spilled-row", 10),
-    ("ignore-row-checksum", 18),
+    ("ignore-row-checksum", 31),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

@@ -136,9 +136,9 @@ class AttachedModel:
         for child in sharded:
             # A forward pass may have left whole parameters in place of the shards.
             child.reshard()
-        for child in module.modules():
-            if isinstance(child, NumberEncoder):
-                child.has_unsynchronized_copies = bool(sharded)
+        for layer in module.modules():
+            if isinstance(layer, NumberEncoder):
+                layer.has_unsynchronized_copies = bool(sharded)
         #: DistributedDataParallel waits for every parameter's gradient. FSDP rejects an empty one.
         self._needs_empty_gradients = not (self.shares_dense or sharded)
         self._find_tables()
