@@ -7,7 +7,7 @@ use downpour_features::{Encoded, Encoder, Result, Schema, Spec};
 use crate::check::spread;
 use crate::{Batches, Dataset as _, Files, permutation};
 
-/// The size of the sample, unless a row has so many numbers that [`VALUES_MAX`] applies.
+/// The size of the sample, unless wide rows reach [`VALUES_MAX`] first.
 const ROWS: usize = 1 << 14;
 const ROWS_MIN: usize = 1 << 10;
 const VALUES_MAX: usize = 1 << 20;

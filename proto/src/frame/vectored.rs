@@ -670,8 +670,10 @@ mod tests {
             let shards = vec![shard, v1::ShardRecords::default()];
             let cold_rows = vec![v1::ColdRows { job: clock, shard: 3, variable: 1, keys: vec![7; 8].into() }];
             assert_same_encoding(&v1::ReplicateRequest { source, incarnation: lsn, shards, cold_rows })?;
-            let ack = v1::ShardAck { job: 1, shard: 2, epoch: clock, last_lsn: lsn, not_ready: rejected, diverged: !rejected,
-                rewriting: rejected };
+            let ack = v1::ShardAck {
+                job: 1, shard: 2, epoch: clock, last_lsn: lsn,
+                not_ready: rejected, diverged: !rejected, rewriting: rejected,
+            };
             assert_same_encoding(&v1::ReplicateResponse { shards: vec![ack; 2], headroom: rejected.then_some(lsn) })?;
         }
     }
