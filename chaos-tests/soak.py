@@ -9,9 +9,9 @@ because a restart would hide a leak in the others. Between two faults, each coor
 briefly, and then the first one leads again.
 
 Exits with 1 if a record was lost or trained twice, a request failed, a process exited by itself, or
-a process used over 10% more anonymous memory, threads, open files or disk in the last quarter than
-in the second, by the mean for threads and the median for the others. Short runs can fail that
-check, because the table is still filling.
+a process that was never restarted used over 10% more anonymous memory, threads, open files or disk
+in the last quarter than in the second, by the mean for threads and the median for the others. Short
+runs can fail that check, because the table is still filling.
 """
 
 import http.client
@@ -222,6 +222,7 @@ class Soak(ExitStack):
             self.samples.append(
                 {
                     "process": name,
+                    "pid": measured.pid,
                     "seconds": time.monotonic() - self.started,
                     # The kernel can drop the pages of files, which would hide a leak.
                     "memory": (memory.rss - memory.shared) / 1e6,
@@ -301,7 +302,11 @@ class Soak(ExitStack):
 
 
 def growth(samples, seconds):
-    """Returns the last quarter's averages divided by the second's, for each process and measure."""
+    """Returns the last quarter's averages divided by the second's, for each process and measure.
+
+    It leaves out the restarted processes, whose quarters belong to different lives.
+    """
+    samples = samples[samples.groupby("process")["pid"].transform("nunique") == 1]
     # The median of a few threads can only move by a whole thread, which alone exceeds the limit.
     averages = dict.fromkeys(MEASURES, "median") | {"threads": "mean"}
     quarters = (4 * samples["seconds"] // seconds).clip(upper=3)
