@@ -37,11 +37,6 @@ def sharded_modules(model: nn.Module) -> list["FSDPModule"]:
     return [module for module in model.modules() if _is_fsdp_class(type(module))]  # type: ignore[misc]
 
 
-def original_class(module: nn.Module) -> type:
-    """Returns the class that a module had before `fully_shard`."""
-    return next(kind for kind in type(module).__mro__ if not _is_fsdp_class(kind))
-
-
 def replicator(model: nn.Module) -> DistributedDataParallel | None:
     """Returns the `DistributedDataParallel` around a whole model, which may be compiled."""
     outer = _torch_private.uncompiled(model)
