@@ -32,7 +32,8 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
          of 3 coordinators, 2 parameter servers and 2 workers.\n\
          \x20 download  LibTorch (544 MB) and Rust crates (100 MB), unless already cached\n\
          \x20 disk      up to 3 GB in .cache/ and target/\n\
-         \x20 time      on 2 cores, about 8 min to compile (first run only) and 15 s to train"
+         \x20 time      tens of CPU minutes to compile (first run only), and 15 s to train on \
+         2 cores; see docs/getting-started/installation.md#build-time"
     );
     let mut psctl = build(root, "demo", &PROGRAMS, "psctl")?;
     if output == Output::Json {

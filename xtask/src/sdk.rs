@@ -143,8 +143,8 @@ impl<'a> Environment<'a> {
              run takes:\n\
              \x20 download  Rust crates (100 MB), and PyTorch unless it is installed\n\
              \x20 disk      up to 7 GB in .cache/ and target/\n\
-             \x20 time      on 2 cores, 8 to 25 min to compile, and twice that with the release \
-             profile; 1 min to download at 50 MB/s"
+             \x20 time      tens of CPU minutes to compile, and twice that with the release \
+             profile; see docs/getting-started/installation.md#build-time"
         );
         let environment = Self::create(root, &format!("{profile}-wheel"))?;
         environment.install(MATURIN)?;
@@ -369,7 +369,7 @@ pub(crate) fn demo(root: &Path, output: Output) -> Result<()> {
         "This demo builds the Python package without optimization. The first run takes:\n\
          \x20 download  Rust crates (100 MB), and PyTorch unless it is installed\n\
          \x20 disk      up to 9 GB in .cache/ and target/\n\
-         \x20 time      on 2 cores, about 10 min to compile; 1 min to download at 50 MB/s"
+         \x20 time      up to about 20 CPU minutes to compile; 1 min to download at 50 MB/s"
     );
     let environment = Environment::create(root, "demo")?;
     environment.install(DEMO_PACKAGES)?;
