@@ -58,6 +58,9 @@ class _Targets(NamedTuple):
     weights: _Floats
     groups: _Integers
 
+    def list_starts(self) -> _Integers:
+        return np.flatnonzero(np.append(True, self.groups[1:] != self.groups[:-1]))
+
 
 class Importance:
     """The permutation importance for one label of an export (Breiman, "Random Forests", 2001)."""
@@ -93,22 +96,19 @@ class Importance:
         table = _table(frame, _frames.spellings(inputs, self._aliases, present))
         targets = self._targets(frame, len(table))
         table = table.take(targets.rows)
-        baseline = self._score(table, targets)
+        predictions = self._predict(table)
+        baseline = self._score(predictions, targets)
         sign = 1 if self._metric in _LOSSES else -1
         features = []
         for columns in self._linked(table.column_names):
             # All columns get the same shuffles, which makes their differences less noisy.
             random = np.random.default_rng(seed)
+            starts, unit_of_row = self._units(table, columns, targets, predictions)
             changes = []
             for _ in range(repeats):
-                order = random.permutation(len(table))
-                shuffled = table
-                for name in columns:
-                    index = table.column_names.index(name)
-                    shuffled = shuffled.set_column(
-                        index, table.field(name), table[name].take(order)
-                    )
-                changes.append(sign * (self._score(shuffled, targets) - baseline))
+                order = random.permutation(starts)[unit_of_row]
+                score = self._score(self._predict(_moved(table, columns, order)), targets)
+                changes.append(sign * (score - baseline))
             mean = float(np.mean(changes))
             std = float(np.std(changes, ddof=1))
             features.append(
@@ -122,6 +122,21 @@ class Importance:
             rows=len(table),
             features=features,
         )
+
+    def _units(
+        self, table: pa.Table, columns: Sequence[str], targets: _Targets, predictions: _Floats
+    ) -> tuple[_Integers, _Integers]:
+        """Returns the first row of each unit that a shuffle moves, and the unit of each row."""
+        rows = np.arange(len(table))
+        if self._objective in RANKING_OBJECTIVES:
+            # A column such as the user has one value in each list. With one for each row, a mere
+            # offset of the user's scores would reorder the list, and look important.
+            starts = targets.list_starts()
+            list_of_row = starts.searchsorted(rows, "right") - 1
+            uniform = _moved(table, columns, starts[list_of_row])
+            if np.array_equal(self._predict(uniform), predictions):
+                return starts, list_of_row
+        return rows, rows
 
     def _label_schema(self) -> Schema:
         """Returns a schema that reads only the label, as training does, and the row's number."""
@@ -184,18 +199,20 @@ class Importance:
                 groups.append(list(dict.fromkeys(name for group in joined for name in group)))
         return groups
 
-    def _score(self, table: pa.Table, targets: _Targets) -> float:
+    def _predict(self, table: pa.Table) -> _Floats:
         [predictions] = self._model.predict(table.__arrow_c_stream__(), [self._output])
         if not np.isfinite(predictions).all():
             raise ModelError(f"the model's output {self.label!r} has a value that is not finite")
+        return predictions
+
+    def _score(self, predictions: _Floats, targets: _Targets) -> float:
         name = "log_loss" if self._metric == "logloss" else self._metric
         classes = len(self._schema.classes.get(self.label, ()))
         if predictions.size != len(targets.rows) * (classes or 1):
             raise UsageError(f"the model's output {self.label!r} lacks the shape of that label")
         if self._objective in RANKING_OBJECTIVES:
             ranking = _native.Ranking([int(self._metric.partition("@")[2])])
-            starts = np.flatnonzero(np.diff(targets.groups)) + 1
-            for rows in np.split(np.arange(len(predictions)), starts):
+            for rows in np.split(np.arange(len(predictions)), targets.list_starts()[1:]):
                 ranking.add(predictions[rows], targets.labels[rows])
             value = ranking.by_name()[name]
         elif self._objective == "regression":
@@ -226,6 +243,14 @@ class Importance:
                 raise DataError(f"frame: the binary label {self.label!r} must be 0 or 1")
             chances /= 1 - chances
         return np.log(chances).astype(np.float32)
+
+
+def _moved(table: pa.Table, columns: Sequence[str], sources: _Integers) -> pa.Table:
+    """Returns a table in which `columns` have the values of the rows `sources`."""
+    for name in columns:
+        index = table.column_names.index(name)
+        table = table.set_column(index, table.field(name), table[name].take(sources))
+    return table
 
 
 def _table(frame: object, names: Sequence[str]) -> pa.Table:

@@ -154,3 +154,38 @@ def test_a_ranker_with_a_history(job, tmp_path):
     report = downpour.load(tmp_path / "model").importance(rows)
     assert (report["metric"], report["baseline"]) == ("ndcg@10", pytest.approx(1))
     assert [one["columns"] for one in report["features"]] == [["price"], ["history", "ages"]]
+
+
+class Offset(torch.nn.Module):
+    """Scores the price. The budget shifts all scores of a list, and the wish may reverse them."""
+
+    def __init__(self):
+        super().__init__()
+        self.items = downpour.nn.Embedding("item", 1)
+
+    def forward(self, batch):
+        price, budget, wish = batch.numbers.unbind(1)
+        return wish * price + 10 * budget + 0.001 * self.items(batch["item"]).squeeze(1)
+
+
+def test_a_column_of_a_whole_list_moves_between_lists(job, tmp_path):
+    schema = {
+        "dim": 1,
+        "group": "request",
+        "key": [{"column": "item"}],
+        "number": [{"columns": ["price", "budget", "wish"]}],
+        "label": [{"column": "grade", "objective": "listwise"}],
+    }
+    requests, places = np.divmod(np.arange(200), 4)
+    rows = pd.DataFrame({"request": requests, "item": 1, "price": places, "budget": requests % 7})
+    rows["wish"] = requests % 2 * 2 - 1
+    rows["grade"] = np.where(rows["wish"] > 0, places, 3 - places)
+    job.fit(Offset(), rows, schema, epochs=1)
+    job.export(tmp_path / "model")
+    model = downpour.load(tmp_path / "model")
+    report = model.importance(rows)
+    found = {one["name"]: one["importance"] for one in report["features"]}
+    assert found["budget"] == found["item"] == 0
+    assert min(found["price"], found["wish"]) > 0.1
+    with pytest.raises(downpour.DataError, match="list is scattered"):
+        model.importance(rows.sample(frac=1, random_state=0))
