@@ -43,7 +43,7 @@ normalized_entropy  0.5000    1.0000
 column   value       samples                      auc  logloss
 country  de            9,000  0.8000 [0.7900, 0.8100]   0.5000
 country  <b>$x$ & $       90  0.7000 [0.6000, 0.8000]   0.5000
-country  None              2                            0.5000
+country  (missing)         2                            0.5000
 warning: <odd> data; check it"""
     assert str(report) == repr(pickle.loads(pickle.dumps(report))) == expected
     html = report._repr_html_()
@@ -59,10 +59,52 @@ def test_report_has_a_column_for_each_label_or_baseline():
     retrieval = downpour.Report(samples=5, items=9, popularity={"ndcg@20": 0.1}, **ranked)
     frame = retrieval.to_pandas()
     assert (list(frame), list(frame.index)) == (["model", "popularity"], ["ndcg@20", "ndcg@100"])
-    labels = {"buy": {"auc": None, "rmse": 2.0}, "click": {"auc": 0.7, "rmse": 0.4}}
-    frame = downpour.Report(samples=5, labels=labels, **labels["click"], **ranked).to_pandas()
+    labels = {"buy": {"auc": None, "rmse": 2.0}, "click": {"auc": 0.7, "rmse": 0.4, **ranked}}
+    report = downpour.Report(samples=5, labels=labels, slices=SLICES, **labels["click"])
+    frame = report.to_pandas()
     assert frame["buy"].dropna().to_dict() == {"rmse": 2.0}
-    assert frame["click"].to_dict() == labels["click"] | ranked
+    assert frame["click"].to_dict() == labels["click"]
+    assert str(report).endswith("Metrics that name no label are those of click.")
+
+
+def test_report_prints_the_largest_slices_of_each_column():
+    cities = [SLICES[0] | {"column": "city", "value": str(n), "samples": n} for n in range(1, 31)]
+    pages = [SLICES[0] | {"value": value} for value in ("a\nb", f"/{'shop/' * 20}cart")]
+    lines = str(downpour.Report(samples=465, slices=cities + pages)).splitlines()
+    values = [line.split()[1] for line in lines if line.startswith(("city", "country"))]
+    assert values == [*map(str, range(11, 31)), r"a\nb", "/shop/shop/shop/sh...hop/shop/shop/cart"]
+    assert lines[-1].endswith('to_pandas("slices") has all 32.')
+
+
+@pytest.mark.full
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_page_has_values_in_any_script(tmp_path):
+    slices = [SLICES[0] | {"value": value} for value in ("日本", "भारत")]
+    downpour.Report(samples=9, slices=slices).to_html(tmp_path / "page.html")
+    assert "日本</text>" in (tmp_path / "page.html").read_text("utf-8")
+
+
+def test_history_has_the_metrics_of_each_label(job, capsys):
+    schema = {"dim": 2, "key": [{"column": "id"}], "label": [{"column": "view"}, {"column": "buy"}]}
+    ids = np.arange(60) % 6
+    rows = {"id": ids, "view": ids % 2, "buy": ids // 3}
+    history = job.fit(downpour.models.MMoE(schema), rows, epochs=1, validation=rows)
+    assert str(history).split()[3:6] == ["mean.auc", "buy.auc", "view.auc"]
+    [validated] = history["validation"]
+    for label, metrics in validated["labels"].items():
+        assert history.to_pandas()[f"{label}.logloss"][0] == pytest.approx(metrics["logloss"])
+    assert "logloss" not in capsys.readouterr().err
+
+
+@pytest.mark.full
+def test_own_metrics_may_have_the_names_of_fields(job, tmp_path):
+    clicks = write_clicks(tmp_path / "clicks.parquet", rows=10)
+    scores = dict.fromkeys(["coverage", "popularity", "labels", "slices", "items"], 0.5)
+    validation = downpour.Validation(lambda: scores, monitor="coverage:max")
+    history = job.fit(Net(), clicks, SCHEMA, epochs=1, validation=validation)
+    assert history.to_pandas()[list(scores)].iloc[0].to_dict() == scores
+    history.to_html(tmp_path / "run.html")
+    assert "Validation coverage" in (tmp_path / "run.html").read_text("utf-8")
 
 
 def test_calibration_curve_and_baseline_match_numpy(job, tmp_path):

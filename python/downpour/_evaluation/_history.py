@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from downpour._base import _check, _display
 from downpour._base._display import Block, Grid, number
 from downpour._evaluation._page import GRAY, Page
-from downpour._evaluation._report import ReportView, metrics_of
+from downpour._evaluation._report import ReportView
 from downpour._training._loader import Timing
 from downpour._training._metric_events import Event, Kind, ValidationResult
 
@@ -45,7 +45,8 @@ class History(dict[str, Any]):
 
     The table has a row for each validation of the job during the call, whichever worker has run
     it. `step` counts the steps of all workers, and `loss` is this worker's mean since the previous
-    row. Without validations, it has a row for each epoch. `dict(history)` shows all fields.
+    row. With several labels, the metrics are named like `buy.auc`. Without validations, it has a
+    row for each epoch. `dict(history)` shows all fields.
 
     Examples:
         >>> job = cluster.job("summarized")
@@ -148,9 +149,7 @@ class History(dict[str, Any]):
         rows: list[Row] = []
         for (step, result), loss in zip(self._validations(), self._record.losses, strict=True):
             row: Row = {"epoch": result.epoch, "step": step, "loss": loss}
-            for name, value in (
-                {result.monitor: result.value} | metrics_of(_scores(result))
-            ).items():
+            for name, value in _metrics(result).items():
                 # A function may report a validation loss under the name of the training loss.
                 row[f"validation/{name}" if name in row else name] = value
             rows.append(row)
@@ -198,13 +197,10 @@ class History(dict[str, Any]):
         validations = self._validations()
         best = self._best_index()
         _, last = validations[-1]
-        _, *baselines = ReportView(_scores(last)).columns().items()
-        names = list(dict.fromkeys([last.monitor, *metrics_of(_scores(last))]))
-        for name in names[:_DRAWN_METRICS_MAX]:
-            values = [
-                result.value if name == last.monitor else metrics_of(result.report).get(name)
-                for _, result in validations
-            ]
+        baselines = ReportView(_scores(last)).baselines()
+        scores = [_metrics(result) for _, result in validations]
+        for name in list(scores[-1])[:_DRAWN_METRICS_MAX]:
+            values = [metrics.get(name) for metrics in scores]
             points = [(step, value) for (step, _), value in zip(validations, values, strict=True)]
             with page.chart(f"Validation {name}") as axes:
                 _plot(axes, points, "step", "model")
@@ -212,7 +208,7 @@ class History(dict[str, Any]):
                     axes.plot(
                         points[best][0], value, "*", markersize=12, label=f"best {last.monitor}"
                     )
-                for baseline, metrics in [] if "labels" in last.report else baselines:
+                for baseline, metrics in baselines.items():
                     if name in metrics:
                         axes.axhline(metrics[name], linestyle="--", color=GRAY, label=baseline)
                 axes.legend()
@@ -220,6 +216,11 @@ class History(dict[str, Any]):
 
 def _scores(result: ValidationResult) -> dict[str, object]:
     return {name: value for name, value in result.report.items() if name != "lr_scale"}
+
+
+def _metrics(result: ValidationResult) -> Row:
+    """Returns the metrics of a validation, beginning with the monitored one."""
+    return {result.monitor: result.value, **ReportView(_scores(result)).metrics()}
 
 
 def _shortened(rows: Sequence[list[str]], best: int | None) -> list[list[str]]:

@@ -1,6 +1,7 @@
 """A web page in one file, without scripts or links. Matplotlib draws its charts."""
 
 import io
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from html import escape
@@ -83,7 +84,9 @@ class Page:
         from matplotlib.figure import Figure
 
         # Unlike `pyplot`, a figure of its own needs no display and shows nothing in a notebook.
-        with style.context(["default", _CHART_STYLE]):
+        with style.context(["default", _CHART_STYLE]), warnings.catch_warnings():
+            # The browser draws the text, and has fonts for more scripts than Matplotlib has.
+            warnings.filterwarnings("ignore", "Glyph .* missing|Matplotlib currently does not")
             figure = Figure(figsize=(_WIDTH_INCHES, height_inches), layout="constrained")
             yield figure.add_subplot()
             drawn = io.StringIO()

@@ -16,9 +16,10 @@ _ORDER = (
     *("auc", "ndcg", "recall", "hr", "logloss", "user_auc", "average_precision"),
     *("normalized_entropy", "calibration", "accuracy", "rmse"),
 )
-#: The most slices, and metrics of a slice, that a report prints.
+#: The most slices of one column, and metrics of a slice, that a report prints.
 _PRINTED_SLICES_MAX = 20
 _PRINTED_METRICS_MAX = 2
+_PRINTED_CHARACTERS_MAX = 40
 #: The most slices of one column in a chart.
 _DRAWN_SLICES_MAX = 30
 _DRAWN_CHARACTERS_MAX = 24
@@ -120,7 +121,10 @@ class Report(dict[str, Any]):
 
 
 class ReportView:
-    """Arranges the fields of a report as tables and charts."""
+    """Arranges the fields of a report as tables and charts.
+
+    The function of a `Validation` may use a field's name, such as `coverage`, for its own metric.
+    """
 
     def __init__(self, report: Mapping[str, Any]) -> None:
         self._report = report
@@ -137,38 +141,65 @@ class ReportView:
             self._draw_calibration(page)
         if slices := self.slices():
             page.heading("Slices")
-            page.add("Bars and brackets are 95% confidence intervals.")
+            page.add("Bars and brackets are 95% confidence intervals.", *self._first_label_note())
             names = _defined_names(slices)
-            for column in dict.fromkeys(one["column"] for one in slices):
-                for name in names[:1]:
-                    self._draw_slices(page, column, name)
-            page.add(_slice_grid(slices, names))
+            for column, of_column in _by_column(slices).items():
+                # The slices of a label's own column have no AUC.
+                for name in _defined_names(of_column)[:1]:
+                    self._draw_slices(page, column, of_column, name)
+            page.add(_slice_grid(slices, names, None))
 
     def warnings(self) -> list[str]:
         return list(self._report.get("warnings", ()))
 
     def slices(self) -> list[Slice]:
-        return list(self._report.get("slices", ()))
+        slices = self._report.get("slices")
+        return slices if isinstance(slices, list) else []
+
+    def labels(self) -> dict[str, dict[str, float]]:
+        """Returns the metrics of each label, or nothing if there is only one."""
+        sections = self._section("labels").items()
+        return {name: metrics_of(one) for name, one in sections if isinstance(one, Mapping)}
+
+    def metrics(self) -> dict[str, float]:
+        """Returns all metrics of the model. With several labels, they are named like `buy.auc`."""
+        labels = self.labels()
+        names = in_order(name for metrics in labels.values() for name in metrics)
+        of_labels = {
+            f"{label}.{name}": metrics[name]
+            for name in names
+            for label, metrics in labels.items()
+            if name in metrics
+        }
+        own = metrics_of(self._report)
+        return of_labels | {name: value for name, value in own.items() if name not in names}
 
     def columns(self) -> dict[str, dict[str, float]]:
         """Returns the metrics of the model or of each label, and those of the baselines."""
-        own = metrics_of(self._report)
-        if labels := self._report.get("labels"):
-            columns = {name: metrics_of(fields) for name, fields in labels.items()}
-            # Rankings use the first label, and only the top level has them.
-            for metrics in columns.values():
-                if metrics and metrics.items() <= own.items():
-                    metrics.update(own)
-                    break
-            return columns
-        baselines = {
-            "constant": self._constant(),
-            "popularity": self._report.get("popularity") or {},
-        }
-        return {"model": own} | {name: metrics_of(one) for name, one in baselines.items() if one}
+        return self.labels() or {"model": metrics_of(self._report)} | self.baselines()
+
+    def baselines(self) -> dict[str, dict[str, float]]:
+        if self.labels():
+            return {}
+        found = {"constant": self._constant(), "popularity": self._section("popularity")}
+        return {name: metrics_of(fields) for name, fields in found.items() if fields}
 
     def names(self) -> list[str]:
         return in_order(name for metrics in self.columns().values() for name in metrics)
+
+    def _section(self, name: str) -> Mapping[str, Any]:
+        section = self._report.get(name)
+        return section if isinstance(section, Mapping) else {}
+
+    def _first_label(self) -> str | None:
+        """Returns the label that the top level describes, if there are several."""
+        own = metrics_of(self._report).items()
+        labels = self.labels().items()
+        return next((name for name, metrics in labels if metrics and metrics.items() <= own), None)
+
+    def _first_label_note(self) -> list[str]:
+        label = self._first_label()
+        return [] if label is None else [f"Metrics that name no label are those of {label}."]
 
     def _constant(self) -> dict[str, float]:
         """Returns the metrics of always predicting the mean label of the evaluated data."""
@@ -189,7 +220,7 @@ class ReportView:
         facts = [
             f"{number(self._report[name])} {name}"
             for name in ("samples", "items")
-            if name in self._report
+            if isinstance(self._report.get(name), int)
         ]
         if "version" in self._report:
             facts.append(f"model {self._report['version']}")
@@ -199,7 +230,9 @@ class ReportView:
             for name in self.names()
         ]
         undefined: dict[str, list[str]] = {}
-        for name, coverage in self._report.get("coverage", {}).items():
+        for name, coverage in self._section("coverage").items():
+            if not isinstance(coverage, Mapping):
+                continue
             # A metric that does not apply to the label has not counted anything.
             if coverage.get("undefined") and coverage["covered"] + coverage["left_out"] > 0:
                 undefined.setdefault(coverage["undefined"], []).append(name)
@@ -210,9 +243,18 @@ class ReportView:
         blocks = self._summary()
         if slices := self.slices():
             names = _defined_names(slices)[:_PRINTED_METRICS_MAX]
-            blocks += ["", _slice_grid(slices[:_PRINTED_SLICES_MAX], names)]
-            if len(slices) > _PRINTED_SLICES_MAX:
-                blocks.append(f'to_pandas("slices") has all {len(slices):,} slices')
+            shown = [
+                one
+                for of_column in _by_column(slices).values()
+                for one in _largest(of_column, _PRINTED_SLICES_MAX)
+            ]
+            grid = _slice_grid(shown, names, _PRINTED_CHARACTERS_MAX)
+            blocks += ["", grid, *self._first_label_note()]
+            if len(shown) < len(slices):
+                blocks.append(
+                    f"These are the {_PRINTED_SLICES_MAX} largest slices of each column. "
+                    f'to_pandas("slices") has all {len(slices):,}.'
+                )
         return blocks + [f"warning: {message}" for message in self.warnings()]
 
     def _draw_calibration(self, page: Page) -> None:
@@ -220,38 +262,34 @@ class ReportView:
         predictions = [point["prediction"] for point in points]
         labels = [point["label"] for point in points]
         # Sample weights have no unit, so the number of samples is estimated from their shares.
-        rows = (
-            self._report.get("coverage", {})
-            .get("calibration", {})
-            .get("covered", self._report["samples"])
-        )
+        coverage = self._section("coverage").get("calibration", {})
+        rows = coverage.get("covered", self._report["samples"])
         scale = rows / sum(point["weight"] for point in points)
         errors = [
             2 * math.sqrt(max(label * (1 - label), 0) / (scale * point["weight"]))
             for label, point in zip(labels, points, strict=True)
         ]
-        with page.chart("Mean label by prediction", 3.4) as axes:
+        with page.chart(f"Mean {self._first_label() or 'label'} by prediction", 3.4) as axes:
             ends = [min(predictions + labels), max(predictions + labels)]
             axes.plot(ends, ends, "--", color=GRAY, label="calibrated")
             axes.errorbar(predictions, labels, errors, marker="o", label="model")
             axes.set(xlabel="predicted probability", ylabel="mean label")
             axes.legend()
 
-    def _draw_slices(self, page: Page, column: str, name: str) -> None:
-        slices = [one for one in self.slices() if one["column"] == column]
+    def _draw_slices(self, page: Page, column: str, slices: list[Slice], name: str) -> None:
         title = f"{name} by {column}"
         if len(slices) > _DRAWN_SLICES_MAX:
             title += f", the {_DRAWN_SLICES_MAX} largest of {len(slices):,} slices"
-            slices = sorted(slices, key=lambda one: -one["samples"])[:_DRAWN_SLICES_MAX]
+            slices = _largest(slices, _DRAWN_SLICES_MAX)
         with page.chart(title, 0.9 + 0.2 * len(slices)) as axes:
             for row, one in enumerate(slices):
                 if name in one["intervals"]:
                     axes.plot(one["intervals"][name], [row, row], color="C0")
                 if (value := one["metrics"].get(name)) is not None:
                     axes.plot([value], [row], "o", color="C0")
-            if self._report.get(name) is not None:
-                axes.axvline(self._report[name], linestyle="--", color=GRAY)
-            values = [str(one["value"])[:_DRAWN_CHARACTERS_MAX] for one in slices]
+            if (whole := (metrics_of(self._report) | self.metrics()).get(name)) is not None:
+                axes.axvline(whole, linestyle="--", color=GRAY)
+            values = [_one_line(one["value"], _DRAWN_CHARACTERS_MAX) for one in slices]
             axes.set_yticks(range(len(slices)), values)
             axes.set(xlabel=f"{name} (dashed: all rows)", ylim=(len(slices) - 0.5, -0.5))
 
@@ -260,10 +298,34 @@ def _defined_names(slices: Sequence[Slice]) -> list[str]:
     return in_order(name for one in slices for name in metrics_of(one["metrics"]))
 
 
-def _slice_grid(slices: Sequence[Slice], names: Sequence[str]) -> Grid:
+def _by_column(slices: Sequence[Slice]) -> dict[str, list[Slice]]:
+    columns: dict[str, list[Slice]] = {}
+    for one in slices:
+        columns.setdefault(one["column"], []).append(one)
+    return columns
+
+
+def _largest(slices: Sequence[Slice], count: int) -> list[Slice]:
+    """Returns the slices with the most rows, in their order."""
+    by_size = sorted(range(len(slices)), key=lambda index: -slices[index]["samples"])
+    return [slices[index] for index in sorted(by_size[:count])]
+
+
+def _one_line(value: object, length_max: int | None) -> str:
+    """Escapes control characters. A long text keeps both ends, because paths differ at the end."""
+    if value is None:
+        return "(missing)"
+    text = "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in str(value))
+    if length_max is None or len(text) <= length_max:
+        return text
+    end = (length_max - 3) // 2
+    return f"{text[:end]}...{text[-end:]}"
+
+
+def _slice_grid(slices: Sequence[Slice], names: Sequence[str], length_max: int | None) -> Grid:
     rows = []
     for one in slices:
-        row = [one["column"], str(one["value"]), number(one["samples"])]
+        row = [one["column"], _one_line(one["value"], length_max), number(one["samples"])]
         for name in names:
             cell = number(one["metrics"].get(name))
             if name in one["intervals"]:

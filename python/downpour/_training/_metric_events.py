@@ -96,7 +96,9 @@ class EventFeed:
 def _parse(native: _native.MetricEvent) -> Event:
     fields = json.loads(native.metrics)
     if native.kind != "validation":
-        return Event(native.kind, native.step, fields)
+        # JSON has null for a number that is not finite.
+        defined = {name: value for name, value in fields.items() if value is not None}
+        return Event(native.kind, native.step, defined)
     report = {name: value for name, value in fields.items() if name not in _BOOKKEEPING}
     result = ValidationResult(
         number=fields["validation"],
@@ -126,7 +128,9 @@ def _numbers(prefix: str, value: object) -> Iterator[tuple[str, float]]:
 
 def _describe(step: int, result: ValidationResult) -> str:
     scores = [f"{result.monitor} {_display.number(result.value) or 'undefined'}"]
-    if result.monitor != "logloss" and isinstance(loss := result.report.get("logloss"), float):
+    # With several labels, the top level has the loss of only the first.
+    loss = None if "labels" in result.report else result.report.get("logloss")
+    if result.monitor != "logloss" and isinstance(loss, float):
         scores.append(f"logloss {_display.number(loss)}")
     if (scale := cast(float, result.report["lr_scale"])) != 1:
         scores.append(f"learning rate x {scale:.3g}")
