@@ -10,9 +10,10 @@ import pandas as pd
 import pytest
 import torch
 import torch.nn.functional as F
+from clusters import JOB, Cluster, Follower, wait_until
 from sklearn import metrics as reference
 from support import psctl
-from test_serve import call, serve
+from test_serve import call, is_ready, serve
 
 import downpour
 from downpour import metrics
@@ -317,6 +318,56 @@ def test_served_probabilities_equal_those_of_the_model(job, tmp_path):
         action, click = json.loads(call(addresses[-1], f"{path}/infer", body))["outputs"]
     assert metadata["outputs"][0]["classes"] == CLASSES
     check(np.reshape(action["data"], action["shape"]), click["data"])
+
+
+@pytest.mark.full
+def test_a_follower_serves_the_classes_of_each_version(tmp_path):
+    location = tmp_path / "saved"
+    frame = events(20, seed=1)
+    inputs = [
+        {"name": name, "datatype": datatype, "shape": [20], "data": frame[name].tolist()}
+        for name, datatype in [("item", "INT64"), ("x", "FP64")]
+    ]
+
+    def fit(job, model, seed):
+        # A stream stores the network, which a follower needs.
+        job.fit(model, stream(tmp_path / "events", events(512, seed)), batch_size=64)
+        job.save()
+        return results(job, model, frame, model.schema).softmax(1)
+
+    def check(expected, classes):
+        follower.catch_up()
+        path = f"/v2/models/{JOB}"
+        assert json.loads(call(follower.address, path))["outputs"][0]["classes"] == classes
+        body = json.dumps({"inputs": inputs}).encode()
+        [served] = json.loads(call(follower.address, f"{path}/infer", body))["outputs"]
+        np.testing.assert_allclose(np.reshape(served["data"], (20, 3)), expected, atol=1e-5)
+
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        model = downpour.models.DeepFM(SCHEMA, hidden=[4])
+        expected = fit(job, model, 0)
+        follower = Follower(tmp_path, location)
+        cluster.callback(follower.kill)
+        wait_until(lambda: is_ready(follower.address))
+        check(expected, CLASSES)
+        expected = fit(job, model, 2)
+        check(expected, CLASSES)
+
+        cluster.leave()
+        job = cluster.job(location, fresh=True, warm_start=location / JOB)
+        model = downpour.models.DeepFM(SCHEMA, hidden=[4])
+        job.optimizer(model)
+        torch.testing.assert_close(results(job, model, frame, SCHEMA).softmax(1), expected)
+        job.save()
+
+        cluster.leave()
+        job = cluster.job(location, fresh=True, warm_start=location / JOB)
+        schema = SCHEMA | {"label": [ACTION | {"classes": CLASSES[::-1]}]}
+        reordered = fit(job, downpour.models.DeepFM(schema, hidden=[4]), 3)
+        check(expected, CLASSES)
+        follower.obey("promote")
+        check(reordered, CLASSES[::-1])
 
 
 def stream(folder, frame, **options):

@@ -68,21 +68,71 @@ def write(log, path):
         log.to_json(path, orient="records", lines=True)
     elif path.suffix == ".gz":
         path.write_bytes(gzip.compress(log.to_csv(index=False).encode()))
+    elif path.suffix == ".avro":
+        import fastavro
+
+        fields = [{"name": name, "type": "long"} for name in log]
+        fields.append({"name": "unused", "type": "string"})
+        schema = {"type": "record", "name": "Row", "fields": fields}
+        rows = log.assign(unused="x" * 40).to_dict("records")
+        with path.open("wb") as file:
+            # A block is larger than a split, so some splits have no record.
+            fastavro.writer(file, schema, rows, sync_interval=100_000)
+    elif path.suffix == ".tfrecord":
+        from tfrecord import TFRecordWriter
+
+        with closing(TFRecordWriter(str(path))) as writer:
+            for row in log.to_dict("records"):
+                writer.write({name: (value, "int") for name, value in row.items()})
     else:
         log.to_csv(path, index=False)
     return path
 
 
-@pytest.mark.parametrize("suffix", ["parquet", "csv", "jsonl", "csv.gz"])
-def test_lists_stay_whole_across_splits_and_files(job, counter, tmp_path, suffix):
+@pytest.fixture(params=["disk", pytest.param("bucket", marks=pytest.mark.full)])
+def publish(request):
+    """Returns a function that gives the path from which a test reads a local folder."""
+    return request.getfixturevalue("store").upload if request.param == "bucket" else str
+
+
+FULL_SUFFIXES = [pytest.param(suffix, marks=pytest.mark.full) for suffix in ("avro", "tfrecord")]
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "csv", "jsonl", "csv.gz", *FULL_SUFFIXES])
+def test_lists_stay_whole_across_splits_and_files(job, counter, tmp_path, publish, suffix):
     log = requests(1200)
     assert log.request[9000] == log.request[8999], "a list must span the files"
     write(log[:9000], tmp_path / f"a.{suffix}")
     write(log[9000:], tmp_path / f"b.{suffix}")
-    shuffled = read(job, tmp_path)
+    path = publish(tmp_path)
+    shuffled = read(job, path)
     assert shuffled != lists_of(log)
     assert sorted(shuffled) == lists_of(log)
-    assert read(job, tmp_path, train=False) == lists_of(log)
+    assert read(job, path, train=False) == lists_of(log)
+
+
+@pytest.mark.full
+def test_lists_of_a_changing_delta_table_stay_whole(job, counter, tmp_path, publish):
+    import deltalake
+
+    log = requests(1500).assign(day=lambda log: log.request % 3)
+    small = {"writer_properties": deltalake.WriterProperties(max_row_group_size=700)}
+    first = log[log.request < 900]
+    deltalake.write_deltalake(tmp_path, first, partition_by="day", **small)
+    table = deltalake.DeltaTable(tmp_path)
+    table.delete("key % 7 = 0", **small)
+    expected = lists_of(first[first.key % 7 != 0])
+    path = publish(tmp_path)
+    assert sorted(read(job, path)) == expected
+    assert sorted(read(job, path, train=False)) == expected
+    stream = downpour.Stream(path, follow=False)
+    assert sorted(read(job, stream)) == expected
+
+    later = log[log.request >= 900]
+    deltalake.write_deltalake(table, later, mode="append", **small)
+    table.optimize.compact()
+    publish(tmp_path)
+    assert sorted(read(job, stream)) == lists_of(later)
 
 
 def test_batches_of_a_frame_are_nearly_full(job, counter):
@@ -158,7 +208,9 @@ def test_scattered_and_long_lists_are_reported(cluster, tmp_path, kind):
                 read(own, data, size=size, train=kind != "evaluation")
 
 
-@pytest.mark.parametrize("suffix", ["parquet", pytest.param("csv", marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "suffix", ["parquet", pytest.param("csv", marks=pytest.mark.full), *FULL_SUFFIXES]
+)
 @pytest.mark.parametrize("is_stream", [False, True])
 def test_a_resumed_run_goes_on_between_two_lists(job, counter, tmp_path, is_stream, suffix):
     log = requests(1500)

@@ -137,7 +137,9 @@ def test_an_outlier_and_a_raw_year_cost_little(cluster, job, kind, infers):
     for frame in frames:
         frame.loc[5, "year"] = 1e30
         frame.loc[3000, "price"] = -1e30
-    assert auc(job, *frames) >= tidy - 0.005 > 0.8
+    spoiled = auc(job, *frames)
+    print(f"{kind.__name__}: an AUC of {spoiled:.4f}, and {tidy:.4f} on tidy data")
+    assert spoiled >= tidy - 0.005 > 0.8
 
 
 def test_inference_keeps_the_digits_beside_a_sentinel():

@@ -1,8 +1,12 @@
 """The times, actions, numbers and labels of a history, from the data to the model server."""
 
+import io
+import itertools
 import json
 import math
 import urllib.error
+import uuid
+from contextlib import closing
 from datetime import datetime, timezone
 
 import numpy as np
@@ -10,9 +14,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import torch
-from clusters import run_psctl
-from support import write_parquet
-from test_serve import call, serve
+from clusters import JOB, Cluster, Follower, run_psctl, wait_until
+from ranks import Ranks, wrap
+from support import stored, write_parquet
+from test_serve import call, is_ready, serve
 from torch import nn
 
 import downpour
@@ -421,3 +426,209 @@ def test_the_server_keeps_times_exact_and_aligned(trained, tmp_path):
         types["times"] = "FP64"
         with pytest.raises(urllib.error.HTTPError, match="400"):
             infer(user)
+
+
+class Tally(nn.Module):
+    """Adds the age, the action, the price and the label of each event to the row of its item."""
+
+    def __init__(self, job):
+        super().__init__()
+        self.items = downpour.nn.Embedding("item", 4, init=downpour.init.Constant(0.0))
+        self.unused = downpour.nn.Embedding("actions", 4)
+        self.optimizer = job.optimizer(self, sparse=downpour.optim.SGD(lr=1.0))
+
+    def add(self, loader, steps=None):
+        with closing(iter(loader)) as batches:
+            for batch in itertools.islice(batches, steps):
+                ages = batch["time"][:, None] - batch["times"]
+                actions = torch.where(batch["actions"] == PADDING, -1, batch["actions"])
+                columns = [ages, actions, batch["prices"], batch["liked"].nan_to_num(-1)]
+                values = torch.stack([column.float() for column in columns], 2)
+                values[batch["history"] == PADDING] = 0
+                self.optimizer.zero_grad()
+                (-self.items(batch["history"]) * values).sum().backward()
+                self.optimizer.step()
+
+
+def assert_tallied(job, rows):
+    expected = np.zeros((12, 4))
+    for row in rows:
+        for at in present(row)[-LENGTH:]:
+            action, price, liked = (row[name][at] for name in ("actions", "prices", "liked"))
+            age = row["time"] - row["times"][at]
+            values = [age, action, price or 0, liked]
+            expected[row["history"][at]] += [-1 if value is None else value for value in values]
+    assert job.table("item").read(np.arange(12)).tolist() == expected.tolist()
+
+
+def avro_schema():
+    fields = [{"name": name, "type": "long"} for name in ("user", "item", "time")]
+    for name in ("history", "actions", "times", "prices", "liked"):
+        fields.append({"name": name, "type": {"type": "array", "items": ["null", "long"]}})
+    return {"type": "record", "name": "Row", "fields": fields}
+
+
+@pytest.fixture(
+    params=[
+        "folder",
+        *(pytest.param(name, marks=pytest.mark.full) for name in ("delta", "json", "avro")),
+    ]
+)
+def growing(request, tmp_path):
+    """Yields a stream, and a function that appends rows to it. The last two are Kafka topics."""
+    if request.param in ("folder", "delta"):
+
+        def append(rows):
+            table = pa.Table.from_pylist(rows)
+            if request.param == "folder":
+                pq.write_table(table, tmp_path / f"events/{uuid.uuid4()}.parquet")
+            else:
+                from deltalake import write_deltalake
+
+                write_deltalake(tmp_path / "events", table, mode="append")
+
+        (tmp_path / "events").mkdir()
+        yield downpour.Stream(tmp_path / "events", follow=False), append
+        return
+
+    broker = request.getfixturevalue("broker")
+    import fastavro
+    from kafka_broker import Registry
+
+    topic = uuid.uuid4().hex
+    producer = broker.producer()
+
+    def serialize(row):
+        if request.param == "json":
+            return json.dumps(row)
+        payload = io.BytesIO()
+        fastavro.schemaless_writer(payload, avro_schema(), row)
+        return b"\0" + schema_id.to_bytes(4, "big") + payload.getvalue()
+
+    def send(rows):
+        for row in rows:
+            producer.produce(topic, serialize(row), partition=row["user"] % 2)
+        assert producer.flush(120) == 0
+
+    with Registry() as registry:
+        schema_id = registry.register(json.dumps(avro_schema()))
+        url = registry.url if request.param == "avro" else None
+        path = broker.create_topic(topic, 2)
+        yield downpour.Stream(path, follow=False, schema_registry=url), send
+
+
+def test_a_stream_stays_aligned_in_restores_and_warm_starts(cluster, growing, tmp_path):
+    stream, append = growing
+    rows = make_rows(900)
+    append([*rows[:100], rows[100] | {"times": [START] * 9}, *rows[101:600]])
+    del rows[100]
+    name = f"tally-{uuid.uuid4().hex}"
+    # The second run restores the checkpoint of the first. Both end within a task.
+    for _ in range(2):
+        with cluster.job(name, shards=2, checkpoints=tmp_path / "saved") as job:
+            Tally(job).add(job.loader(stream, schema_of(), 50), steps=3)
+            job.save()
+        cluster.delete_job(name)
+    with cluster.job(name, shards=2, warm_start=tmp_path / "saved" / name) as job:
+        tally = Tally(job)
+        tally.add(job.loader(stream, schema_of(), 64))
+        assert_tallied(job, rows[:599])
+        append(rows[599:])
+        tally.add(job.loader(stream, schema_of(), 64))
+        assert_tallied(job, rows)
+    cluster.delete_job(name)
+
+
+def plain_user(job, model, row):
+    """Computes the user's vector of `Timed` from the stored rows, without the unknown items."""
+    known = stored(job, "item")
+    row = only(row, [at for at in present(row)[-LENGTH:] if row["history"][at] in known])
+    vector = np.zeros(4)
+    for at, item in enumerate(row["history"]):
+        factor = math.cos(row["time"] - row["times"][at]) + (row["prices"][at] or 0) / 4
+        if row["actions"][at] is not None:
+            factor += job.table("actions").read([row["actions"][at]])[0]
+        vector += job.table("item").read([item])[0] * factor * model.positions[at].detach().numpy()
+    return vector
+
+
+@pytest.mark.full
+def test_a_follower_skips_evicted_items_with_their_values(tmp_path):
+    location = tmp_path / "saved"
+    catalog = write_parquet(tmp_path / "items.parquet", item=range(16))
+
+    def check(job, model):
+        follower.catch_up()
+        known = sorted(stored(job, "item"))
+        best = []
+        for row in REQUESTS:
+            scores = job.table("item").read(known) @ plain_user(job, model, row)
+            user = {name: value for name, value in inputs_of(row).items() if name != "item"}
+            body = json.dumps({"user": user, "k": 16}).encode()
+            answer = json.loads(call(follower.address, f"/v2/models/{JOB}/recommend", body))
+            if not scores.any():
+                assert answer["fallback"] == "popularity"
+                continue
+            served = {item["id"]: item["score"] for item in answer["items"]}
+            assert [served[item] for item in known] == pytest.approx(scores, abs=1e-4)
+            best.append(row | {"item": known[scores.argmax()]})
+        assert job.evaluate(pa.Table.from_pylist(best), k=1, items=known)["hr@1"] == 1
+
+    torch.manual_seed(0)
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        model = Timed(schema_of())
+        job.fit(model, pa.Table.from_pylist(make_rows(200)), batch_size=50, epochs=1)
+        first = job.export(tmp_path / "first")["checkpoint"]
+        follower = Follower(tmp_path, location, f"--catalog={catalog}")
+        cluster.callback(follower.kill)
+        wait_until(lambda: is_ready(follower.address))
+        check(job, model)
+
+        job.fit(model, pa.Table.from_pylist(make_rows(200, 2, items=16)), batch_size=50, epochs=1)
+        job.save()
+        check(job, model)
+
+        cluster.psctl("table", "set", JOB, "item", "--max-rows=12", "--yes")
+        wait_until(lambda: len(stored(job, "item")) <= 12)
+        job.save()
+        check(job, model)
+
+        cluster.restore(location, first)
+        job = cluster.job(location)
+        model = Timed(schema_of())
+        job.attach(model)
+        assert sorted(stored(job, "item")) == list(range(12))
+        check(job, model)
+
+        cluster.leave()
+        job = cluster.job(location, fresh=True, warm_start=location / JOB)
+        model = Timed(schema_of())
+        job.fit(model, pa.Table.from_pylist(make_rows(50, 3, items=14)), batch_size=50, epochs=1)
+        job.export(tmp_path / "second")
+        follower.obey("promote")
+        check(job, model)
+
+
+def train_as_rank(cluster, name, path):
+    model = wrap(Timed(schema_of()), "ddp")
+    job = cluster.job(name)
+    optimizer = job.optimizer(model, dense=torch.optim.SGD(model.parameters(), lr=0.1))
+    rows = []
+    for batch in job.loader(path, schema_of(), 32):
+        rows += unpack([batch])
+        optimizer.zero_grad()
+        vectors = model(batch)
+        (vectors["user"] * vectors["item"]).mean().backward()
+        optimizer.step()
+    return rows
+
+
+@pytest.mark.full
+def test_the_ranks_of_a_process_group_get_aligned_columns(cluster, tmp_path):
+    rows = make_rows(301)
+    pq.write_table(pa.Table.from_pylist(rows), tmp_path / "rows.parquet")
+    with closing(Ranks(2, cluster.address, tmp_path)) as ranks:
+        first, second = ranks.run(train_as_rank, "columns-in-ranks", tmp_path / "rows.parquet")
+    assert abs(len(first) - len(second)) == 1
+    assert ordered(first + second) == ordered(list(map(padded, rows)))
