@@ -269,7 +269,10 @@ def _schema(task: Task, history: int, lists: Sequence[_List], has_dates: bool) -
             parallel.append({**section, "kind": "time", "now": "time", **unit})
         else:
             parallel.append({**section, "kind": own.kind})
-    inputs = {"user": "user", "key": keys, "parallel": parallel}
+    # Histories start empty and grow with time, which training would report as drift.
+    growing = ["history", *(own.name for own in lists)] if history else []
+    unchecked = [{"name": name, "check": False} for name in growing]
+    inputs = {"user": "user", "key": keys, "parallel": parallel, "column": unchecked}
     if task == "clicks":
         return {"dim": 16, **inputs, "label": [{"column": "click"}]}
     return {"dim": 128 if task == "pairs" else 64, **inputs}

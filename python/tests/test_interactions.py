@@ -234,6 +234,16 @@ def test_ready_models_take_the_result(job, tmp_path, task, build):
     assert report["coverage"]["recall@10"]["covered"] == data.counts["test"]
 
 
+def test_histories_that_grow_are_not_reported_as_drift(job, tmp_path):
+    # The first of two periods of the drift check has no history, and the second has only full ones.
+    times = np.arange(2**15 + 2)
+    log = {"user": times % 2**14, "item": times % 61, "time": times}
+    data = prepare(log, tmp_path / "data", split_at=(2**15, 2**15 + 1))
+    model = downpour.models.TwoTower(data.schema, "item")
+    job.fit(model, data.train, batch_size=512, progress=False)
+    assert not [warning for warning in job.warnings if "history" in warning]
+
+
 @pytest.mark.full
 def test_spark_sql_of_the_guide_gives_the_same_samples(tmp_path, monkeypatch):
     expected = parts(prepare(LOG, tmp_path / "data", history=50))
