@@ -54,6 +54,7 @@ nav:
       - Tutorial notebook: getting-started/tutorial.md
       - A training script: getting-started/training-script.md
       - Your own data: getting-started/your-own-data.md
+      - From a raw log to a served model: guides/end-to-end.md
   - Concepts:
       - Overview: concepts/overview.md
       - Sharding and replication: concepts/sharding-and-replication.md
@@ -98,7 +99,6 @@ nav:
       - Recommend items: guides/recommend.md
       - Search in a vector database: guides/vector-database.md
       - Detect drift: guides/drift.md
-      - From Spark to serving: guides/end-to-end.md
   - Operations:
       - Run a cluster: operations/cluster.md
       - Kubernetes: operations/kubernetes.md

@@ -1,21 +1,23 @@
-"""The end-to-end guide, and the agreement of all ways to score a model."""
+"""The way from Spark through MLflow to a server, and the agreement of all ways to score."""
 
 import io
 import json
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from pages import blocks, run
+import torch
+from clusters import wait_until
 from support import rust_programs, start_spark, train_builtin, write_parquet
-from test_serve import clients, serve  # noqa: F401
+from test_serve import call, clients, serve  # noqa: F401
+from torch import nn
 
 import downpour
+from downpour.optim import Adagrad, Adam
 
 pytestmark = pytest.mark.full
 
@@ -63,16 +65,84 @@ def spark(mlflow_url):
         session.stop()
 
 
-def test_guide_runs(spark, experiment, tmp_path, monkeypatch):
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    scope = run(blocks("guides/end-to-end.md"), tmp_path)
+class ClickModel(nn.Module):
+    def __init__(self):
+        super().__init__()
+        small = downpour.init.Normal(std=0.01)
+        self.user = downpour.nn.EmbeddingBag("user", 8, mode="sum", init=small)
+        self.item = downpour.nn.EmbeddingBag("item", 8, mode="sum", init=small)
+        self.mlp = nn.Sequential(nn.Linear(17, 16), nn.ReLU(), nn.Linear(16, 1))
+
+    def forward(self, batch):
+        inputs = [self.user(*batch.bags("user")), self.item(*batch.bags("item")), batch.numbers]
+        return self.mlp(torch.cat(inputs, 1)).squeeze(1)
+
+
+def write_days(spark, path):
+    """Writes three days. Users click on every fourth item, and those from 40 appear on day 3."""
+    impressions = spark.range(12_000, numPartitions=2).selectExpr(
+        "1 + id % 3 AS day",
+        "CAST(rand(1) * 200 AS long) AS user",
+        "CAST(rand(2) * IF(id % 3 = 2, 48, 40) AS long) AS item",
+        "rand(3) AS price",
+    )
+    clicks = impressions.selectExpr("*", "CAST(rand(4) < IF(item % 4 = 0, 0.9, 0.1) AS int) click")
+    clicks.write.partitionBy("day").parquet(str(path))
+
+
+def test_spark_data_reaches_the_registry_and_a_server(spark, experiment, tmp_path):
+    import mlflow
+    from pyspark.sql import functions as sql
+
+    clicks, checkpoints = tmp_path / "clicks", tmp_path / "checkpoints"
+    write_days(spark, clicks)
+    schema = {
+        "dim": 8,
+        "key": [{"columns": ["user", "item"]}],
+        "number": [{"column": "price"}],
+        "label": [{"column": "click"}],
+    }
+    uri = "models:/clicks@champion"
+    torch.manual_seed(0)
+    model = ClickModel()
+
+    def train(day):
+        for batch in job.loader(f"{clicks} where day = {day}", schema, batch_size=128):
+            loss = nn.functional.binary_cross_entropy_with_logits(model(batch), batch.labels)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step(loss=loss)
+
+    def score_new_item(address):
+        body = json.dumps({"instances": [{"user": 7, "item": 44, "price": 0.5}]}).encode()
+        [score] = json.loads(call(address, "/v1/models/clicks:predict", body))["predictions"]
+        return score
+
+    with downpour.connect() as cluster:
+        job = cluster.job("clicks", shards=4, checkpoints=checkpoints, checkpoint_every="2s")
+        optimizer = job.optimizer(model, sparse=Adagrad(lr=0.1), dense=Adam(lr=0.01))
+        train(day=1)
+        report = job.evaluate(f"{clicks} where day = 2")
+        job.export(tmp_path / "export", register="clicks", alias="champion")
+
+        udf = mlflow.pyfunc.spark_udf(spark, uri, env_manager="local")
+        day_2 = spark.read.parquet(str(clicks)).where("day = 2")
+        scored = day_2.withColumn("score", udf(sql.struct("user", "item", "price")))
+        means = dict(scored.groupBy("click").avg("score").collect())
+        assert means[1] > means[0] + 0.3
+
+        champion = mlflow.artifacts.download_artifacts(uri, dst_path=str(tmp_path / "champion"))
+        flags = [f"--model={champion}/export", f"--follow={checkpoints}"]
+        with serve(tmp_path / "log", *flags) as [address]:
+            assert score_new_item(address) < 0.6
+            train(day=3)
+            wait_until(lambda: score_new_item(address) >= 0.7, 120)
+
     tracked = experiment.run()
     assert tracked.info.status == "FINISHED"
-    assert tracked.data.metrics["final/auc"] == scope["report"]["auc"] > 0.75
+    assert tracked.data.metrics["final/auc"] == report["auc"] > 0.75
     version = experiment.client.get_model_version_by_alias("clicks", "champion")
     assert version.run_id == tracked.info.run_id
-    assert scope["means"][1] > scope["means"][0] + 0.3
-    assert scope["before"] < 0.6 and scope["server"].returncode == 0
 
 
 def write_rows(path, rows, ids, seed):

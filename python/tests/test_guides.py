@@ -1,6 +1,7 @@
 """Runs the documentation. test_torchrec.py runs the diff with the real TorchRec."""
 
 import json
+import re
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -146,6 +147,33 @@ def test_log_guide_reports_the_recall_that_it_serves(tmp_path, monkeypatch):
         assert scope["report"][name] == pytest.approx(value, abs=1e-12)
         assert value > scope["report"]["popularity"][name]
     assert scope["report"]["recall@10"] > 0.1
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+def test_end_to_end_guide_uses_disks_and_a_group(tmp_path):
+    run(blocks("guides/end-to-end.md"), tmp_path)
+    project = tmp_path / "project"
+
+    # The shell's log has the report of the laptop.
+    for log in (tmp_path / "shell.log", project / "node-0.log"):
+        model, popularity = re.search(r"^recall@10 +(\S+) +(\S+)$", log.read_text(), re.M).groups()
+        assert float(model) > 2 * float(popularity) > 0
+        assert "warning" not in log.read_text()
+    for name in ("laptop", "cluster"):
+        assert "popularity" in (project / name / "report.html").read_text()
+
+    disks = (project / "servers.txt").read_text().partition("ROWS ON DISK")[2]
+    rows_on_disk = re.findall(r"of 2\.00 GiB +([\d,]+)", disks)
+    assert len(rows_on_disk) == 3
+    assert all(int(rows.replace(",", "")) > 5_000 for rows in rows_on_disk)
+
+    # Three members, the single server, and two members after the loss of the third.
+    answers = (project / "answers.json").read_text().splitlines()
+    assert answers == [answers[3]] * 6
+    for answer in ((project / "laptop.json").read_text(), answers[3]):
+        hobbies = [item["id"].partition("-")[0] for item in json.loads(answer)["items"]]
+        assert hobbies == ["jazz"] * 2
 
 
 def test_every_unmarked_block_is_found():

@@ -42,7 +42,10 @@ def programs(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     venv = tmp_path_factory.mktemp("installed") / "venv"
     subprocess.run(["uv", "venv", "--python", sys.executable, venv], check=True)
     # This version of PyTorch is already in uv's cache.
-    packages = [f"{wheel}[onnx,pandas]", f"torch=={torch.__version__.partition('+')[0]}"]
+    packages = [
+        f"{wheel}[onnx,pandas,interactions,report]",
+        f"torch=={torch.__version__.partition('+')[0]}",
+    ]
     subprocess.run(["uv", "pip", "install", "--python", venv, *packages], check=True)
     return venv / "bin"
 
@@ -97,7 +100,7 @@ def test_psctl_local_runs_python_workers(programs: Path) -> None:
 
 def test_getting_started_needs_only_the_wheel(programs: Path) -> None:
     pages = [f"getting-started/{path.name}" for path in ROOT.glob("docs/getting-started/*.md")]
-    run(programs, "python", "python/tests/pages.py", *pages)
+    run(programs, "python", "python/tests/pages.py", *pages, "guides/end-to-end.md")
 
 
 def test_readme_example_reaches_its_auc(programs: Path) -> None:
