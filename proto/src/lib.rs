@@ -33,6 +33,12 @@ pub mod v1 {
     tonic::include_proto!("downpour.v1");
 }
 
+impl v1::DiskLoad {
+    /// The size of the widest row that a server can keep on disk. Wider rows stay in its memory
+    /// (docs/reference/storage.md#rows-on-disk).
+    pub const ROW_BYTES_MAX: usize = 64 << 10;
+}
+
 /// The error for a message that violates the protocol.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{field}: {problem}")]

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use downpour_proto::v1::DiskLoad;
 use parking_lot::Mutex;
 
 use self::device::FileDevice;
@@ -38,10 +39,12 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// The units of a real file. Each table can keep a segment's worth of rows in memory, so larger
-    /// segments would waste memory with many tables.
-    pub const FILE: Self =
-        Self { segment_bytes: 64 << 10, block_bytes: downpour_platform::BLOCK_BYTES };
+    /// The units of a real file. A row must fit into one segment. Each table can keep a segment's
+    /// worth of rows in memory, so larger segments would waste memory with many tables.
+    pub const FILE: Self = Self {
+        segment_bytes: DiskLoad::ROW_BYTES_MAX,
+        block_bytes: downpour_platform::BLOCK_BYTES,
+    };
 }
 
 /// Totals since a [`Disk`] was opened.

@@ -147,9 +147,6 @@ fn item_set_storage(owner: &Variable) -> Storage {
     Storage { precision: RowFormat::F32, expire_after, max_rows, max_bytes: None, ..storage }
 }
 
-/// Wider rows stay in a server's memory (docs/reference/storage.md#rows-on-disk).
-const COLD_ROW_BYTES_MAX: f64 = 65_536.0;
-
 /// Fails if larger rows might exceed the limits of a server, which cannot refuse the change.
 /// Servers report only the size of entire shards, so all rows are assumed to grow alike.
 fn check_memory(
@@ -163,7 +160,7 @@ fn check_memory(
     let growth =
         changes.iter().map(|(old, new)| row_bytes(new) / row_bytes(old) - 1.0).fold(0.0, f64::max);
     let can_spill = |(old, new): &(Variable, Variable)| {
-        row_bytes(new) <= row_bytes(old).max(COLD_ROW_BYTES_MAX)
+        row_bytes(new) <= row_bytes(old).max(v1::DiskLoad::ROW_BYTES_MAX as f64)
     };
     for v1::NodeStatus { server, load } in loads {
         let (Some(server), Some(load)) = (server, load) else { continue };

@@ -10,8 +10,9 @@ use downpour_core::model::spec::Variable;
 use downpour_proto::tensor::Keys;
 
 use super::{Parameters, ShardState};
-use crate::storage::disk::{Disk, Fetch};
+use crate::storage::disk::{Disk, Fetch, Read};
 use crate::storage::snapshot::SnapshotId;
+use crate::storage::table::Table;
 
 impl ShardState {
     /// Returns false until a table has spilled. Until then, every plan is empty.
@@ -98,21 +99,23 @@ impl ShardState {
     /// Plans to load the cold rows of `lists`, and counts a use of the hot ones. Unknown variables
     /// and keys are ignored.
     pub fn plan_rows<'a>(&mut self, lists: impl Iterator<Item = (VariableId, Keys<'a>)>) -> Fetch {
-        let mut fetch = Fetch::default();
-        for (id, keys) in lists {
-            if let Some((table, _)) = self.table_mut(id) {
-                fetch.add(id, table.plan_rows(keys));
-            }
-        }
-        fetch
+        self.plan_each(lists, Table::plan_rows)
     }
 
     /// Like [`ShardState::plan_rows`], for a push on a primary, whose hot rows count as no hits.
     pub(crate) fn plan_push(&mut self, lists: &[(VariableId, Keys<'_>)]) -> Fetch {
+        self.plan_each(lists.iter().copied(), Table::plan_pushed_rows)
+    }
+
+    fn plan_each<'a>(
+        &mut self,
+        lists: impl Iterator<Item = (VariableId, Keys<'a>)>,
+        plan: fn(&mut Table, Keys<'_>) -> Vec<Read>,
+    ) -> Fetch {
         let mut fetch = Fetch::default();
-        for &(id, keys) in lists {
+        for (id, keys) in lists {
             if let Some((table, _)) = self.table_mut(id) {
-                fetch.add(id, table.plan_pushed_rows(keys));
+                fetch.add(id, plan(table, keys));
             }
         }
         fetch
