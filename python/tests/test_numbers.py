@@ -7,6 +7,7 @@ import torch
 from support import in_two_workers, write_parquet
 
 import downpour
+from downpour._training._mirror import Mirror
 from downpour.models import DLRM, DCNv2, DeepFM, TwoTower
 from downpour.nn import NumberEncoder
 
@@ -105,6 +106,15 @@ def test_small_batches_without_a_loader_add_up():
     expected = NumberEncoder(encoder.schema)
     expected.fit(np.arange(256.0)[:, None])
     assert encoder.statistics.equal(expected.statistics)
+
+
+def test_only_the_statistics_count_as_set_once():
+    encoder = NumberEncoder(SCHEMA)
+    encoder.register_buffer("counter", torch.zeros(1))
+    mirror = Mirror(None)
+    mirror.add_tensors(encoder, excluded=(), stored=set(), rules={})
+    found = {buffer.path: buffer.is_set_once for buffer in mirror.merged_buffers}
+    assert found == {"statistics": True, "counter": False}
 
 
 def test_a_missing_number_does_not_look_average(job):

@@ -28,7 +28,6 @@ from downpour._training._variables import (
 )
 from downpour._training._writes import WriteDetector
 from downpour.errors import UsageError
-from downpour.nn import NumberEncoder
 
 #: The names and shapes of variables, their initial values, and their rule.
 DenseGroup = tuple[list[tuple[str, torch.Size]], list[Floats], Definition | None]
@@ -442,8 +441,7 @@ class Mirror:
                 if values is None or not has_changes(values):
                     continue
                 variable.forget_changes()
-                # The statistics of numbers are set once.
-                self._has_changing_buffers |= not isinstance(variable.module, NumberEncoder)
+                self._has_changing_buffers |= not variable.is_set_once
             elif variable.momentum:
                 values = variable.observed(variable.expected(), reading.values[variable])
             else:

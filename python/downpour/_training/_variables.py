@@ -302,6 +302,11 @@ class MergedBuffer(Variable):
                 "most 32 bits, or the rule 'max'"
             )
 
+    @property
+    def is_set_once(self) -> bool:
+        """Whether the module declares that one change of the buffer does not announce more."""
+        return self.attribute in getattr(self.module, "buffers_set_once", ())
+
     def definition(self) -> Definition:
         parts = self.encode().numel() // self.tensor.numel()
         return self.rule, {"parts": parts, "is_integer": not self.tensor.is_floating_point()}, {}

@@ -71,6 +71,9 @@ class NumberEncoder(torch.nn.Module):
         (torch.Size([5, 10]), tensor([0., 0., 1., 0., 0.]), True)
     """
 
+    #: Steps may go on overlapping after these have changed (docs/internals/gpu-steps.md).
+    buffers_set_once = ("statistics",)
+
     statistics: Tensor
     _columns: Tensor
     _scalars: Tensor
