@@ -37,6 +37,9 @@ struct Options {
     /// The argument of `Loader.set_epoch`.
     first_epoch: Option<u64>,
     check_schema: bool,
+    /// See [`Features::normalized_numbers`].
+    #[pyo3(default)]
+    normalized_numbers: Vec<String>,
     validation: Option<Json<ValidationOptions>>,
     assists: bool,
     /// See [`Passes::await_chief`](downpour_engine::Passes::await_chief).
@@ -75,7 +78,8 @@ impl Running {
         for name in schema.tables()?.into_keys() {
             tables.insert(name.to_owned(), job.existing_table(name)?);
         }
-        let mut features = Features::from_schema(schema, tables);
+        let mut features =
+            Features::from_schema(schema, tables).normalized_numbers(options.normalized_numbers);
         if !options.check_schema {
             features = features.unchecked();
         }

@@ -244,3 +244,30 @@ def test_the_item_set_keeps_a_number_missing(job):
     drawn, _ = model.item_set.sample(3)
     found = torch.cat([drawn.numbers, drawn.missing_numbers], 1).tolist()
     assert sorted(found) == [[1, 0], [7, 0], [7, 1]]
+
+
+def test_large_numbers_that_are_encoded_get_no_warning(job):
+    frame = sales(2000).assign(user=np.arange(2000) % 50)
+    schema = SCHEMA | {"key": [{"columns": ["user", "item"]}]}
+    job.fit(TwoTower(schema, ["item", "price"]), frame, batch_size=200)
+    assert not [warning for warning in job.warnings if "too large" in warning]
+
+
+def test_a_warning_names_only_the_numbers_that_are_raw(job):
+    class HalfEncoded(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.items = downpour.nn.Embedding("item", 4)
+            self.year = NumberEncoder(SCHEMA, ["year"])
+            self.linear = torch.nn.Linear(self.year.output_dim + 1, 1)
+
+        def forward(self, batch):
+            inputs = torch.cat([self.year(batch), batch.numbers[:, 1:]], 1)
+            return self.linear(inputs)[:, 0] + self.items(batch["item"]).sum(1)
+
+    torch.manual_seed(0)
+    frame = sales(200).assign(price=9e5 + np.arange(200))
+    job.fit(HalfEncoded(), frame, SCHEMA, batch_size=50)
+    for warnings in (job.warnings, job.evaluate(frame)["warnings"]):
+        [warning] = [warning for warning in warnings if "too large" in warning]
+        assert '"price"' in warning and '"year"' not in warning

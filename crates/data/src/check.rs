@@ -321,10 +321,11 @@ impl DataCheck {
         objectives.collect()
     }
 
-    /// Returns the inputs whose values are too large for a model without normalization.
+    /// Returns the inputs whose values are too large for a model that normalizes only the numbers
+    /// in the columns `normalized`.
     #[must_use]
-    pub fn large_values(&self) -> Option<LargeValues> {
-        self.tally().large_values(&self.schema)
+    pub fn large_values(&self, normalized: &[String]) -> Option<LargeValues> {
+        self.tally().large_values(&self.schema, normalized)
     }
 
     fn tally(&self) -> MutexGuard<'_, Tally> {

@@ -421,7 +421,8 @@ impl Steps {
             data.selected_share(),
         );
         let checked = (data.clone(), job.warning_log().clone());
-        let losses = LossCheck::new(layout.schema.labels(), data.options().labels);
+        let losses = LossCheck::new(layout.schema.labels(), data.options().labels)
+            .with_normalized_numbers(&layout.normalized_numbers);
         let ahead = options.depth.unwrap_or(1) + 1;
         // Rank 0 of a process group reads for all ranks, and each pulls the rows of its own part.
         let prefetches = tasks.is_none() || !job.session().is_in_group();

@@ -22,7 +22,7 @@ from downpour._training._group_owner import GroupOwner
 from downpour._training._look_ahead import Events, Postponed, batches_of
 from downpour._training._metric_events import EventFeed
 from downpour._training._model import AttachedModel
-from downpour._training._number_statistics import NumberStatistics, Sample
+from downpour._training._number_statistics import NumberStatistics, Sample, encoded_numbers
 from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
 from downpour._training._session import Loop
 from downpour._training._worker import Worker
@@ -171,6 +171,8 @@ class LoaderOptions:
     awaits_chief: bool = False
     #: The size of the pieces in which a batch is tried after it has failed twice.
     smallest_batch: int = 1
+    #: The columns of the numbers that the model scales by itself.
+    normalized_numbers: tuple[str, ...] = ()
     #: If set, the batch size of small data is halved down to this.
     batch_size_min: int | None = None
     sharing: Sharing | None = None
@@ -425,7 +427,11 @@ class Loader:
         self._check_model(model)
         # BatchNorm needs two samples, and so does a retriever that takes its negatives from them.
         is_paired = _has_batch_norm(model) or hasattr(model.root, "item_vectors")
-        options = replace(self.options, smallest_batch=2 if is_paired else 1)
+        options = replace(
+            self.options,
+            smallest_batch=2 if is_paired else 1,
+            normalized_numbers=encoded_numbers(model.module),
+        )
         if leader is not None:
             # The rows of a part are pulled when the model asks for them, so nothing overlaps.
             size = leader.ranks * options.train_options.batch_size

@@ -100,5 +100,11 @@ class NumberStatistics:
             self._open = [encoder for encoder in self._open if not encoder.observe(sample.rows)]
 
 
+def encoded_numbers(module: torch.nn.Module) -> tuple[str, ...]:
+    """Returns the columns that any of the model's encoders takes."""
+    encoders = [child for child in module.modules() if isinstance(child, NumberEncoder)]
+    return tuple({name for encoder in encoders for name in encoder.names})
+
+
 def _numbers_of(columns: _native.Columns) -> Floats:
     return np.where(columns.missing_numbers > 0, np.float32(np.nan), columns.numbers)

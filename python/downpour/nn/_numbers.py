@@ -52,6 +52,7 @@ class NumberEncoder(torch.nn.Module):
         names: The columns to encode. Default: all numbers of the schema.
 
     Attributes:
+        names: The column of each encoded number.
         input_dim: The number of encoded numbers, and thus the width of the first block.
         output_dim: The width of the result.
 
@@ -86,6 +87,7 @@ class NumberEncoder(torch.nn.Module):
         self._indices = [
             index for index, name in enumerate(schema.numbers) if names is None or name in names
         ]
+        self.names = tuple(schema.numbers[index] for index in self._indices)
         is_element = schema.native.are_list_elements()
         scalars = [own for own, index in enumerate(self._indices) if not is_element[index]]
         self.input_dim = len(self._indices)

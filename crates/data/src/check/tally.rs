@@ -173,7 +173,11 @@ impl Tally {
         self.unseen.is_empty()
     }
 
-    pub(super) fn large_values(&self, schema: &Schema) -> Option<LargeValues> {
+    pub(super) fn large_values(
+        &self,
+        schema: &Schema,
+        normalized: &[String],
+    ) -> Option<LargeValues> {
         const KEY_WEIGHTS_FIX: &str = "for the weights of keys, divide them in the data until they \
              are about 1, set `pool = \"sqrtn\"` in the [[key]] to normalize them in each row, or \
              remove its `weights`";
@@ -188,7 +192,8 @@ impl Tally {
                 inputs.push((weights.as_ref().unwrap_or(column), range, "", KEY_WEIGHTS_FIX));
             }
         }
-        for (number, &range) in schema.numbers().iter().zip(&self.numbers) {
+        let numbers = schema.numbers().iter().zip(&self.numbers);
+        for (number, &range) in numbers.filter(|(number, _)| !normalized.contains(&number.column)) {
             let is_raw = (number.transform, number.mean, number.std) == (Transform::Raw, 0.0, 1.0);
             let stage = if is_raw { "" } else { " after scaling" };
             inputs.push((&number.column, range, stage, NUMBERS_FIX));

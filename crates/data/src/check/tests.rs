@@ -212,7 +212,7 @@ fn large_values_are_named_unless_they_are_normalized() {
             "key = [{{column = 'a', weights = 'v', {key}}}]\nlabel = [{{column = 'y'}}]
              number = [{{column = 'x', {number}}}]"
         );
-        data.check(&schema, FIT).unwrap().large_values().map(|warning| warning.advice)
+        data.check(&schema, FIT).unwrap().large_values(&[]).map(|warning| warning.advice)
     };
     let advice = large("pool = 'sum'", "transform = 'raw'").unwrap();
     let ranges = "\"v\" (from 100000 to 900000), \"x\" (from -5000 to 2)";

@@ -33,6 +33,7 @@ pub struct Features {
     /// The name of a modifier that was called before any feature was added.
     misused: Option<&'static str>,
     unchecked: bool,
+    normalized_numbers: Vec<String>,
 }
 
 impl Features {
@@ -166,6 +167,14 @@ impl Features {
         self
     }
 
+    /// Declares the numeric columns that the model scales by itself, so that no warning blames
+    /// their large values for a high loss. Default: none.
+    #[must_use]
+    pub fn normalized_numbers(mut self, columns: Vec<String>) -> Self {
+        self.normalized_numbers = columns;
+        self
+    }
+
     /// Returns true if a history has parallel columns.
     #[must_use]
     pub fn has_parallel_columns(&self) -> bool {
@@ -204,7 +213,13 @@ impl Features {
                 max_len: feature.max_len.map_or(0, |len| len as usize),
             });
         }
-        Ok(Layout { schema: Arc::new(schema), tables, features, checked: !self.unchecked })
+        Ok(Layout {
+            schema: Arc::new(schema),
+            tables,
+            features,
+            checked: !self.unchecked,
+            normalized_numbers: self.normalized_numbers,
+        })
     }
 }
 
@@ -219,6 +234,8 @@ pub struct Layout {
     pub features: Vec<Feature>,
     /// False if the schema is [not compared](Features::unchecked) with the job's.
     pub checked: bool,
+    /// See [`Features::normalized_numbers`].
+    pub(crate) normalized_numbers: Vec<String>,
 }
 
 /// A sparse feature of a [`Layout`].

@@ -3,6 +3,7 @@
 use downpour_data::{DataCheck, LabelUse, LargeValues};
 
 use super::batch_size::epoch_samples;
+use super::loss_check::LossCheck;
 use super::{Steps, TrainBuilder};
 use crate::metrics::TrainedData;
 use crate::tasks::Tasks;
@@ -46,9 +47,10 @@ impl Steps {
     /// Logs the warning that `judge` returns, unless the job has had one with the same cause.
     pub(super) fn warn_of_loss(
         &self,
+        losses: &LossCheck,
         judge: impl FnOnce(Option<&LargeValues>) -> Option<String>,
     ) -> Option<String> {
-        let large = self.data.as_ref()?.large_values();
+        let large = losses.large_values(self.data.as_ref()?);
         let message = judge(large.as_ref())?;
         let subject = format!("loss {:?}", large.map(|large| large.column));
         self.job.warning_log().warn(&subject, &message);
@@ -68,7 +70,7 @@ impl Steps {
         let mut losses = self.context.losses.lock();
         if self.context.trains && (losses.is_due() || has_ended) {
             let is_finished = has_ended && !self.job.stopping();
-            self.warn_of_loss(|large| {
+            self.warn_of_loss(&losses, |large| {
                 let too_high = losses.training(large, has_ended);
                 too_high.or_else(|| losses.unlearned(large).filter(|_| is_finished))
             });

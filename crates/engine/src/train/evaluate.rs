@@ -246,7 +246,7 @@ impl Evaluation {
         }
         // The labels of one worker's parts say little about the loss of all.
         if self.share.is_none() {
-            let loss = self.steps.warn_of_loss(|large| losses.evaluation(&report, large));
+            let loss = self.steps.warn_of_loss(&losses, |large| losses.evaluation(&report, large));
             report.warnings.extend(loss);
         }
         if report.samples > 0 {

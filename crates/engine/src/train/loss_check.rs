@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::f64::consts::LN_2;
 
-use downpour_data::{LabelUse, LargeValues};
+use downpour_data::{DataCheck, LabelUse, LargeValues};
 use downpour_features::{Encoded, Label, Objective};
 
 use crate::metrics::{Report, entropy};
@@ -137,6 +137,8 @@ impl Sums {
 pub(crate) struct LossCheck {
     labels: Vec<(Label, Moments)>,
     is_custom: bool,
+    /// The columns of the numbers that the model scales by itself.
+    normalized_numbers: Vec<String>,
     steps: u64,
     checked_steps: u64,
     total: Sums,
@@ -156,6 +158,15 @@ impl LossCheck {
             is_custom: label_use != LabelUse::SchemaLoss,
             ..Self::default()
         }
+    }
+
+    pub(crate) fn with_normalized_numbers(self, columns: &[String]) -> Self {
+        Self { normalized_numbers: columns.to_vec(), ..self }
+    }
+
+    /// Returns the large values of `data` that reach the model's weights as they are.
+    pub(crate) fn large_values(&self, data: &DataCheck) -> Option<LargeValues> {
+        data.large_values(&self.normalized_numbers)
     }
 
     /// Declares that the steps report the loss that the schema defines.
