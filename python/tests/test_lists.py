@@ -251,6 +251,27 @@ def test_a_list_that_a_producer_interrupts_gets_a_warning(job, counter, broker, 
         assert caplog.text.count("the rest of a list is trained without") == warnings
 
 
+@pytest.mark.full
+def test_filtered_messages_do_not_hide_an_interrupted_list(job, counter, broker, caplog):
+    name = uuid.uuid4().hex
+    stream = downpour.Stream(broker.create_topic(name, 1), follow=False)
+    producer = broker.producer({})
+    # The filter leaves out the messages of request 0.
+    for part, warnings in [
+        ([1, 1, 0], 0),
+        ([1, 2], 1),
+        ([0, 2, 3, *[0] * 300], 2),
+        ([0] * 20, 2),
+        ([*[0] * 20, 3, 0], 3),
+        ([0, 4], 3),
+    ]:
+        for key, request in enumerate(part, 1):
+            producer.produce(name, json.dumps({"request": request, "key": key, "click": key % 2}))
+        assert producer.flush(120) == 0
+        read(job, stream, SCHEMA | {"where": "request > 0"})
+        assert caplog.text.count("the rest of a list is trained without") == warnings
+
+
 def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp_path, caplog):
     log = requests(200)
     (tmp_path / "log").mkdir()

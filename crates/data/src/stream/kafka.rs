@@ -336,11 +336,10 @@ impl Stream for KafkaStream {
         let starts = cursor.offsets.clone();
         let cut = plan(&mut cursor, &ends, limits, extend)?;
         if let Some(lists) = &lists {
-            for (partition, (&start, &next)) in starts.iter().zip(&cursor.offsets).enumerate() {
-                if 0 < start && start < next {
-                    lists.warn_if_divided(partition, start);
-                }
-            }
+            let ranges = starts.iter().zip(&cursor.offsets).enumerate();
+            let ranges = ranges.map(|(partition, (&start, &next))| (partition, start, next));
+            let continued = ranges.filter(|&(_, start, next)| 0 < start && start < next);
+            lists.warn_if_divided(&Vec::from_iter(continued));
         }
         if cut.tasks.is_empty()
             && let Some(consumer) = &mut *topic.idle.lock()

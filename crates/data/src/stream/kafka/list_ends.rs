@@ -6,7 +6,7 @@ use std::time::Duration;
 use downpour_features::encode::lists::{ListBoundary, ListId};
 use downpour_features::{Encoder, Result, Split};
 
-use super::{LATEST, TaskReader, Topic};
+use super::{EARLIEST, LATEST, Range, TaskReader, Topic};
 
 /// The list at the end of a partition is complete once the partition has not grown for this long.
 const QUIET: Duration = Duration::from_millis(500);
@@ -62,17 +62,48 @@ impl<'a> ListEnds<'a> {
         Ok(next.max(offset))
     }
 
-    /// Warns if the message at `start` continues a list that was taken to be complete.
-    pub(super) fn warn_if_divided(&self, partition: usize, start: i64) {
-        // Retention may have deleted the earlier message. The task's reader reports other errors.
-        let ids = self.read((partition, start - 1, start + 1)).unwrap_or_default();
-        if matches!(ids[..], [(_, Some(earlier)), (_, Some(later))] if earlier == later) {
-            tracing::warn!(
-                "{}, partition {partition}, offset {start}: the rest of a list is trained without \
-                 its earlier rows, because the producer paused within it or the job began there; \
-                 write each list in a transaction",
-                self.topic.path
-            );
+    /// Warns of each range that begins with the rest of a list that was taken to be complete.
+    pub(super) fn warn_if_divided(&self, ranges: &[Range]) {
+        if ranges.is_empty() {
+            return;
+        }
+        // The reader of a task reports the errors of the brokers.
+        let firsts = self.topic.client.offsets(self.ends.len(), EARLIEST).unwrap_or_default();
+        for &range in ranges {
+            let (partition, start, _) = range;
+            let first = firsts.get(partition).copied().unwrap_or(start);
+            if first < start && self.continues_list(first, range).unwrap_or(false) {
+                tracing::warn!(
+                    "{}, partition {partition}, offset {start}: the rest of a list is trained \
+                     without its earlier rows, because the producer paused within it or the job \
+                     began there; write each list in a transaction",
+                    self.topic.path
+                );
+            }
+        }
+    }
+
+    /// Returns true if the first row of a range is in the list of the last row before it. Any
+    /// number of offsets between them may have no row, because of `where` or a transaction.
+    /// `first` is the partition's oldest offset.
+    fn continues_list(&self, first: i64, (partition, start, end): Range) -> Result<bool> {
+        let mut window = 1;
+        loop {
+            let from = first.max(start - window);
+            let until = end.min(start + window);
+            let ids = self.read((partition, from, until))?;
+            let (before, after) =
+                ids.split_at(ids.partition_point(|(offset, _)| *offset < start as u64));
+            let earlier = before.iter().rev().find_map(|(_, id)| *id);
+            let later = after.iter().find_map(|(_, id)| *id);
+            match (earlier, later) {
+                (Some(earlier), Some(later)) => return Ok(earlier == later),
+                (None, _) if from == first => return Ok(false),
+                // The cut that takes the next row checks it.
+                (_, None) if until == end => return Ok(false),
+                _ if window == SEARCH_MAX => return Ok(false),
+                _ => window = SEARCH_MAX.min(16 * window),
+            }
         }
     }
 
@@ -85,7 +116,7 @@ impl<'a> ListEnds<'a> {
     }
 
     /// Returns the offset and the list of each record, in order.
-    fn read(&self, range: super::Range) -> Result<Vec<(u64, ListId)>> {
+    fn read(&self, range: Range) -> Result<Vec<(u64, ListId)>> {
         let task = (self.topic_id.clone(), vec![range]);
         let mut reader = TaskReader::new(self.topic, task, self.encoder.schema())?;
         let mut ids = Vec::new();
