@@ -18,7 +18,7 @@ import torch
 import torch.nn.functional as F
 from clusters import JOB, Cluster, Counter, wait_until
 from ranks import Ranks, wrap
-from support import in_two_workers
+from support import in_two_workers, psctl
 
 import downpour
 from downpour._training import _dispatch, _list_losses
@@ -294,6 +294,39 @@ def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp
         counter.push(batch["key"])
     write(log.assign(key=log.key + len(log)), tmp_path / "log/b.parquet")
     for batch in job.loader(stream, ungrouped, 256):
+        counter.push(batch["key"])
+    keys, rows = job.table("t").to_numpy()
+    assert len(keys) == 2 * len(log)
+    assert (rows == 1).all()
+
+
+@pytest.mark.parametrize("way", ["leave", "warm start"])
+def test_other_data_does_not_hide_a_change_of_lists(cluster, job, counter, tmp_path, caplog, way):
+    log = requests(200)
+    (tmp_path / "log").mkdir()
+    write(log, tmp_path / "log/a.parquet")
+    stream = downpour.Stream(tmp_path / "log", follow=False)
+    ungrouped = {name: value for name, value in SCHEMA.items() if name != "group"}
+    with closing(iter(job.loader(stream, SCHEMA, 256))) as batches:
+        for batch in itertools.islice(batches, 2):
+            counter.push(batch["key"])
+    psctl(cluster, "stream", "leave", job.name)
+    for batch in job.loader(log.assign(key=log.key + len(log)), ungrouped, 256):
+        counter.push(batch["key"])
+
+    if way == "warm start":
+        job.save(tmp_path / "saved")
+        with cluster.job("after-other-data", shards=2, warm_start=tmp_path / "saved") as other:
+            own = Counter(other)
+            for batch in other.loader(log[:100], ungrouped, 256):
+                own.push(batch["key"])
+            list(other.loader(stream, ungrouped, 256))
+        assert "may lose or repeat records of the unfinished tasks" in caplog.text
+        return
+    for _ in range(2):
+        with pytest.raises(downpour.UsageError, match="has changed while the job has untrained"):
+            list(job.loader(stream, ungrouped, 256))
+    for batch in job.loader(stream, SCHEMA, 256):
         counter.push(batch["key"])
     keys, rows = job.table("t").to_numpy()
     assert len(keys) == 2 * len(log)

@@ -269,6 +269,7 @@ impl TrainBuilder {
             }
             joined => joined?,
         };
+        self.check_returned_lists(&layout)?;
         if !start_position.done && !self.job.stopping() {
             let files = finished_paths.as_ref().and_then(Paths::opened);
             self.job.data_record().record_run(files.as_ref())?;

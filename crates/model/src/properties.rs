@@ -65,8 +65,9 @@ pub static INHERITED_POSITIONS: Attached<Vec<v1::StreamPosition>> = Attached {
     decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
     encode: |positions| serde_json::to_vec(positions).expect("positions serialize to JSON"),
 };
-/// The `Schema::lists_id` of the source of the job's warm start, if that was behind its stream.
-pub static INHERITED_LISTS: Property<u64> = Property::plain("inherited-lists");
+/// The `Schema::lists_id` with which the job, or else the source of its warm start, has last read
+/// each stream, by the stream's ID. A stream that was read without lists has no entry.
+pub static STREAM_LISTS: Property<BTreeMap<String, u64>> = Property::json("stream-lists");
 /// The data that the source of the job's warm start, and its own sources, had trained on.
 pub static INHERITED_RUNS: Attached<InheritedRuns> = Attached {
     key: "inherited-runs",

@@ -7,7 +7,10 @@
 use downpour_core::hash::mix64;
 pub(crate) use downpour_core::protocol::task_queue::unversioned;
 use downpour_data::{Dataset, Files, permanent_path};
-use downpour_model::properties::{INHERITED_POSITIONS, INHERITED_RUNS, RUN_FILES, TRAINING_DATA};
+use downpour_features::Schema;
+use downpour_model::properties::{
+    INHERITED_POSITIONS, INHERITED_RUNS, RUN_FILES, STREAM_LISTS, TRAINING_DATA,
+};
 use downpour_model::training_data::{FileIds, InheritedRuns, TrainingData};
 use downpour_proto::v1;
 
@@ -157,6 +160,24 @@ impl DataRecord {
     /// Returns `None` unless the job was warm-started from a checkpoint.
     pub(crate) fn inherited_positions(&self) -> Result<Option<Vec<v1::StreamPosition>>> {
         self.connection.properties().get_attached(&INHERITED_POSITIONS)
+    }
+
+    /// Returns true if the stream with this ID was last read with other lists than `schema` has.
+    pub(crate) fn has_other_lists(&self, stream: &str, schema: &Schema) -> Result<bool> {
+        let lists = self.connection.properties().get(STREAM_LISTS)?.unwrap_or_default();
+        Ok(lists.get(stream).copied().unwrap_or(0) != schema.lists_id())
+    }
+
+    /// Records the lists for which the tasks of the stream with this ID are cut from now on.
+    pub(crate) fn record_lists(&self, stream: &str, schema: &Schema) -> Result<()> {
+        let updated = self.connection.properties().update(STREAM_LISTS, |stored| {
+            let mut lists = stored.take().unwrap_or_default();
+            lists.insert(stream.into(), schema.lists_id());
+            lists.retain(|_, id| *id != 0);
+            *stored = (!lists.is_empty()).then_some(lists);
+            Ok(())
+        });
+        updated.map(drop)
     }
 
     /// Changes the record by compare-and-set, so that no other worker's change is lost.

@@ -10,7 +10,6 @@ use downpour_core::protocol::task_queue::order_id;
 use downpour_core::setting::Setting;
 use downpour_data::DataCheck;
 use downpour_data::stream::Start;
-use downpour_model::properties::INHERITED_LISTS;
 use downpour_proto::v1;
 
 use super::{TrainBuilder, Validation};
@@ -85,12 +84,23 @@ impl TrainBuilder {
         Ok(opened.latest.is_some().then_some(FirstSave::Cursor))
     }
 
+    /// Checks the lists of a stream that the job has returned to. The queue shows the unfinished
+    /// tasks of such a stream only once a loop has joined it.
+    pub(super) fn check_returned_lists(&self, layout: &Layout) -> Result<()> {
+        let Some(stream) = self.stream().filter(|_| !self.job.stopping()) else { return Ok(()) };
+        let view = self.job.status()?.task_queue.and_then(|queue| queue.stream);
+        if view.is_some_and(|view| view.lag_records > view.backlog) {
+            self.require_same_lists(&stream, layout)?;
+        }
+        Ok(())
+    }
+
     /// Fails if the job's tasks were cut for other lists. The ends of a task and the order of its
     /// records depend on them, so some records would be trained twice and others never.
     fn require_same_lists(&self, stream: &StreamSource, layout: &Layout) -> Result<()> {
-        // This is read after the queue, because a worker stores its schema before it cuts a task.
-        let stored = self.job.model_record().read_model()?;
-        if stored.schema.is_none_or(|schema| schema.lists_id() == layout.schema.lists_id()) {
+        // This is read after the queue, because a worker records its lists before it cuts a task.
+        let id = stream.open(&layout.schema)?.id();
+        if !self.job.data_record().has_other_lists(&id, &layout.schema)? {
             return Ok(());
         }
         Err(Error::usage(format!(
@@ -110,11 +120,14 @@ impl TrainBuilder {
         first_save: Option<FirstSave>,
     ) -> Result<()> {
         let Some(stream) = self.stream() else { return Ok(()) };
-        if self.job.warm_starter().is_warm_started()? {
-            let opened = stream.open(&layout.schema)?;
-            let all = self.job.data_record().inherited_positions()?;
-            let is_new = self.job.status()?.task_queue.is_none_or(|queue| queue.clock == 0);
-            if all.is_none() && is_new && stream.options.source.start == Start::Earliest {
+        let opened = stream.open(&layout.schema)?;
+        let record = self.job.data_record();
+        let mut start = None;
+        let is_warm_started = self.job.warm_starter().is_warm_started()?;
+        if is_warm_started {
+            let all = record.inherited_positions()?;
+            let queue = self.job.status()?.task_queue.unwrap_or_default();
+            if all.is_none() && queue.clock == 0 && stream.options.source.start == Start::Earliest {
                 tracing::warn!(
                     "only a warm start from a checkpoint copies a position, so all of {} is \
                      trained; use {} to leave out the records that the model has seen",
@@ -123,22 +136,22 @@ impl TrainBuilder {
                 );
             }
             let inherited = all.into_iter().flatten().find(|position| position.data == opened.id());
-            if inherited.is_some() && is_new {
-                let lists = self.job.connection().properties().get(INHERITED_LISTS)?;
-                if lists.is_some_and(|id| id != layout.schema.lists_id()) {
-                    tracing::warn!(
-                        "the source of the warm start was in the middle of {}, with another \
-                         `group` or `where`, so this job may lose or repeat records of the \
-                         unfinished tasks; to avoid that, train the source to the stream's end",
-                        stream.path
-                    );
-                }
+            let takes_tasks = queue.stream.is_none_or(|view| view.revision == 0)
+                && inherited.as_ref().is_some_and(|position| !position.tasks.is_empty());
+            if takes_tasks && record.has_other_lists(&opened.id(), &layout.schema)? {
+                tracing::warn!(
+                    "the source of the warm start was in the middle of {}, with another `group` \
+                     or `where`, so this job may lose or repeat records of the unfinished tasks; \
+                     to avoid that, train the source to the stream's end",
+                    stream.path
+                );
             }
-            tasks.settle(
-                self.job.connection(),
-                None,
-                inherited.or_else(|| opened.latest.map(Into::into)),
-            )?;
+            start = inherited.or_else(|| opened.latest.clone().map(Into::into));
+        }
+        // A worker that joins later must not find the inherited tasks beside the source's lists.
+        record.record_lists(&opened.id(), &layout.schema)?;
+        if is_warm_started {
+            tasks.settle(self.job.connection(), None, start)?;
         }
         let Some(reason) = first_save else { return Ok(()) };
         let approves = reason == FirstSave::Approved;

@@ -6,7 +6,7 @@ use downpour_core::hash::{mix64, salt};
 use downpour_core::id::ShardId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::task_queue::{StreamPosition, TaskQueue};
-use downpour_model::properties::{INHERITED_LISTS, INHERITED_POSITIONS, INHERITED_RUNS};
+use downpour_model::properties::{INHERITED_POSITIONS, INHERITED_RUNS, STREAM_LISTS};
 use downpour_proto::v1;
 
 use crate::connection::Connection;
@@ -98,11 +98,8 @@ pub(super) fn inherit(connection: &Connection, source: &SavedModel) -> Result<()
     for (step, marked) in marks {
         connection.cluster().block_on_interruptible(session.mark(step, &marked))?;
     }
-    let unfinished = manifest.task_queue.as_ref().filter(|queue| !queue.is_finished());
-    if unfinished.and_then(TaskQueue::stream).is_some_and(|stream| stream.lag_records() > 0)
-        && let Some(schema) = &source.model().schema
-    {
-        connection.properties().set(INHERITED_LISTS, Some(&schema.lists_id()))?;
+    if let Some(lists) = STREAM_LISTS.get(&manifest.properties)? {
+        connection.properties().set(STREAM_LISTS, Some(&lists))?;
     }
     let content = INHERITED_RUNS.saved_content(repository, manifest);
     let content = connection.cluster().block_on_interruptible(content)?;
