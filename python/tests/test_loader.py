@@ -5,6 +5,7 @@ import json
 import logging
 import pickle
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -101,6 +102,23 @@ def test_a_loop_resumes_after_a_break_and_in_a_new_cluster(cluster, clicks, tmp_
         assert run(another, None) == ROWS[400:]
         assert run(another, None) == []
     assert "has already done 1 epochs" in caplog.text
+
+
+def test_a_resume_with_fewer_epochs_warns(job, tmp_path, caplog):
+    data = tmp_path / "a.csv"
+    data.write_text("t,row,click\n" + "".join(f"{row},{row},{row % 2}\n" for row in range(32)))
+    model = Net()
+    optimizer = job.optimizer(model)
+    for _ in range(2):
+        with closing(iter(job.loader(data, SCHEMA, 8, epochs=3))) as batches:
+            train(model, optimizer, itertools.islice(batches, 1))
+    assert "cannot decrease" not in caplog.text
+    train(model, optimizer, job.loader(data, SCHEMA, 8, epochs=2))
+    assert "is in epoch 1 of 3 on this data" in caplog.text
+    assert "asks for a total of 2" in caplog.text and "fresh=True" in caplog.text
+    for _ in range(2):
+        train(model, optimizer, job.loader(data, SCHEMA, 8))
+    assert caplog.text.count("cannot decrease") == 1
 
 
 @pytest.mark.parametrize("mode", ["async", "sync"])

@@ -103,6 +103,8 @@ pub struct TrainBuilder {
     restart_schedule: bool,
     /// How often the program has turned to this data, if [`Passes`] counts that.
     visit: Option<Visit>,
+    /// Whether this process has just completed a loop on the same data.
+    is_next_pass: bool,
 }
 
 /// The options of a loop that do not depend on where its batches come from.
@@ -181,6 +183,7 @@ impl Job {
             log_every: TrainBuilder::LOG_EVERY_DEFAULT,
             restart_schedule: false,
             visit: None,
+            is_next_pass: false,
         }
     }
 }
@@ -270,6 +273,7 @@ impl TrainBuilder {
             joined => joined?,
         };
         self.check_returned_lists(&layout)?;
+        self.warn_of_further_epochs(&start_position);
         if !start_position.done && !self.job.stopping() {
             let files = finished_paths.as_ref().and_then(Paths::opened);
             self.job.data_record().record_run(files.as_ref())?;

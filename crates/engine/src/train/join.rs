@@ -112,6 +112,26 @@ impl TrainBuilder {
         )))
     }
 
+    /// Warns if the loop trains more epochs than it has asked for. The job cannot lower its number,
+    /// because a smaller one may just be the first loop of a worker that has restarted.
+    pub(super) fn warn_of_further_epochs(&self, start: &StartPosition) {
+        let asked = self.read_options.epochs;
+        // Between two passes, faster workers may already have begun the one after the next.
+        if asked < start.epochs && !start.done && !self.is_next_pass {
+            tracing::warn!(
+                "job {:?} is in epoch {} of {} on this data, and this loop trains to that end \
+                 although it asks for a total of {asked}, because `epochs` cannot decrease; if \
+                 that is too many, train a new job from these weights with {}, or use {} to start \
+                 over",
+                self.job.connection().job_name(),
+                start.epoch + 1,
+                start.epochs,
+                Setting::WarmStart,
+                Setting::Fresh
+            );
+        }
+    }
+
     /// Stores what the job must know of the run before its first step. A warm start is finished.
     pub(super) fn settle_run(
         &self,

@@ -242,6 +242,9 @@ impl Passes {
         let follows_chief = self.let_chief_begin(&next, stream.is_some(), &job, &status)?;
         let keeps_end = follows_chief && stream.as_ref().is_some_and(|own| !own.options.follow);
         builder.visit = Some(Visit { number: next.visit, name, keeps_end });
+        builder.is_next_pass = self.last.id() == next.id()
+            && self.last.is_confirmed
+            && self.last.epochs_done == self.last.epochs;
         // Each loop on a stream goes on where the last one ended.
         if stream.is_none() {
             builder.read_options.epochs = next.epochs;
