@@ -142,3 +142,32 @@ def test_probabilities_are_evaluated_like_their_logits(job, tmp_path, caplog):
     assert "cannot tell" not in caplog.text
     with pytest.raises(downpour.UsageError, match="not between 0 and 1"):
         metrics(lambda batch: model(batch) - 9, outputs="probabilities")
+
+
+KEYS = [{"column": "user"}, {"column": "item"}]
+ACTION = {"column": "action", "objective": "multiclass", "classes": ["skip", "view", "buy"]}
+REVERSED = {"label": [ACTION | {"classes": ACTION["classes"][::-1]}]}
+SALTED = {"key": [KEYS[0], KEYS[1] | {"salt": "other"}]}
+
+
+@pytest.mark.parametrize(
+    ("change", "variables", "words"),
+    [
+        (REVERSED, [], "in label `action`, `classes` was"),
+        (REVERSED, ["user", "item"], None),
+        (SALTED, [], "in feature `item`, `salt` was"),
+        (SALTED, ["!item"], None),
+        ({"key": KEYS[::-1]}, [], "the order of the features was `user`, `item`"),
+        ({"cross": [{"columns": ["user", "item"]}]}, [], None),
+    ],
+)
+def test_a_warm_start_warns_of_another_meaning(cluster, job, caplog, change, variables, words):
+    schema = {"dim": 2, "key": KEYS, "label": [ACTION]}
+    rows = {"user": [1, 2, 3], "item": [4, 5, 6], "action": ACTION["classes"]}
+    job.fit(downpour.models.DeepFM(schema, hidden=[4]), rows, epochs=1)
+    options = {"warm_start": f"job:{job.name}", "warm_start_variables": variables}
+    with cluster.job(f"{job.name}-warm", shards=2, **options) as warm:
+        warm.fit(downpour.models.DeepFM(schema | change, hidden=[4]), rows, epochs=1)
+    cluster.delete_job(warm.name)
+    warnings = [text for text in caplog.messages if "the schema has changed" in text]
+    assert [words in text for text in warnings] == ([True] if words else [])

@@ -350,14 +350,14 @@ impl OnNonFinite {
     /// Saves the batch, then fails or skips the step.
     fn decide(self, fault: NonFinite, metrics: &Mutex<MetricsLogger>) -> Result<()> {
         let saved = metrics.lock().save(&fault)?;
-        let saved = saved.map_or_else(String::new, |path| path.display().to_string());
+        let saved = saved.map(|path| path.display().to_string());
         match self {
             OnNonFinite::Stop => {
-                tracing::error!(%saved, "non-finite loss or gradient");
+                tracing::error!(saved, "non-finite loss or gradient");
                 Err(Error::NonFinite(Box::new(fault)))
             }
             OnNonFinite::Skip => {
-                tracing::warn!(%saved, "skipped: {fault}");
+                tracing::warn!(saved, "skipped: {fault}");
                 let in_a_row = metrics.lock().skipped(&fault);
                 if in_a_row < CONSECUTIVE_SKIPS_MAX {
                     return Ok(());

@@ -22,6 +22,8 @@ const MAY_CHANGE_IN_LABEL: [&str; 4] =
 const INPUTS: [&str; 7] = ["dim", "key", "bucket", "cross", "number", "label", "parallel"];
 /// The settings of a feature that determine its keys.
 const KEY_SETTINGS: [&str; 4] = ["raw", "salt", "boundaries", "columns"];
+/// The settings that change what a dense weight means, and not its shape.
+const MEANING_SETTINGS: [&str; 2] = ["classes", "unit"];
 
 impl ModelSpec {
     /// Lists how `given` differs from this model, such as "feature `site` is new". Inputs are
@@ -188,6 +190,23 @@ impl Resolved {
         let pairs = || old.iter().flat_map(|old| new.iter().map(move |new| (*old, *new)));
         let named = pairs().filter(|(old, new)| old.name == new.name).find_map(change);
         named.or_else(|| pairs().map(change).collect::<Option<Vec<_>>>()?.pop())
+    }
+
+    /// Lists the changes in `new` that the shapes of dense weights do not show: another order of
+    /// the inputs that both have, other classes, and another unit of time.
+    #[must_use]
+    pub fn changed_meanings(&self, new: &Self) -> Vec<String> {
+        let [old, new] = [(self, new), (new, self)].map(|(own, other)| {
+            let is_shared =
+                |input: &&Input| other.inputs(input.kind).any(|found| found.name == input.name);
+            let inputs = own.inputs.iter().filter(is_shared).map(|input| {
+                let settings = MEANING_SETTINGS.map(|key| (key, &input.settings[key]));
+                let settings = json!(BTreeMap::from(settings));
+                Input { kind: input.kind, name: input.name.clone(), settings }
+            });
+            Self { inputs: inputs.collect(), ..Self::default() }
+        });
+        old.differences(&InputKind::ALL, &new)
     }
 
     fn new(schema: &Schema) -> Self {

@@ -12,6 +12,7 @@ use downpour_model::export::{FrozenBy, InitInfo};
 use downpour_model::properties::OPTIMIZER_STATE;
 
 use super::WarmStart;
+use super::late_check::LateCheck;
 use super::overlap::Mapping;
 use super::plan::Plan;
 use crate::connection::{Connection, ReportProgress};
@@ -31,6 +32,7 @@ pub(super) struct Copier<'a> {
     variables: &'a Variables,
     source: SavedModel,
     plan: Plan,
+    is_planned_without_schema: bool,
     parts: u32,
     parts_done: u32,
     /// What this worker has copied, by variable.
@@ -75,7 +77,8 @@ impl<'a> Copier<'a> {
         let state = connection.session().state();
         let specs = state.view.variables.iter().map(|variable| &variable.spec);
         let shapes = specs.map(|spec| (spec.name.clone(), (&spec.shape).into()));
-        let plan = Plan::new(warm_start, &source, &model.model()?, &shapes.collect())?;
+        let model = model.model()?;
+        let plan = Plan::new(warm_start, &source, &model, &shapes.collect())?;
         tracing::info!("warm start from {}", source.name());
         let parts = pinned.map_or(1, |pinned| pinned.parts);
         let copier = Self {
@@ -83,6 +86,7 @@ impl<'a> Copier<'a> {
             variables,
             source,
             plan,
+            is_planned_without_schema: model.schema.is_none(),
             parts,
             parts_done: 0,
             copied: BTreeMap::new(),
@@ -158,6 +162,11 @@ impl<'a> Copier<'a> {
         };
         tracing::info!("warm start: took the state of the workers' optimizers");
         self.variables.store_workers_state(content)
+    }
+
+    /// Returns what remains to be checked once the job has a schema.
+    pub(super) fn late_check(&self) -> Option<LateCheck> {
+        self.is_planned_without_schema.then(|| LateCheck::new(&self.source, &self.plan))
     }
 
     /// Logs what this worker has copied.
