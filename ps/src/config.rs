@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 use crate::metrics::ServerMetrics;
+use crate::storage::memory::MARGIN_PER_THREAD_BYTES;
 
 /// Lowest allowed memory limit. An empty server needs a few tens of MiB.
 const MEMORY_LIMIT_MIN: u64 = 128 << 20;
@@ -82,7 +83,8 @@ pub struct Config {
     /// reading the stream
     #[arg(long, value_name = "COUNT")]
     pub push_requests_max: usize,
-    /// Number of threads that serve pulls and pushes on framed connections. 0 means one per core
+    /// Number of threads that serve pulls and pushes on framed connections. 0 means one per core,
+    /// and at most one per 16 MiB of `memory_limit`
     #[arg(long, value_name = "COUNT")]
     pub data_threads: usize,
     /// Amount by which those threads raise their nice value, so that a worker on the same cores
@@ -152,11 +154,18 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Returns the number of data threads, resolving 0 to the number of cores.
+    /// Returns the number of data threads, resolving 0 to its default.
     pub(crate) fn data_threads(&self) -> usize {
-        match self.data_threads {
-            0 => cores(),
-            count => count,
+        self.data_threads_on(cores())
+    }
+
+    fn data_threads_on(&self, cores: usize) -> usize {
+        // The margin of all threads may take a quarter of the limit.
+        let affordable = self.memory_limit / (4 * MARGIN_PER_THREAD_BYTES);
+        match (self.data_threads, self.memory_limit) {
+            (0, 0) => cores,
+            (0, _) => cores.min(affordable.max(1) as usize),
+            (count, _) => count,
         }
     }
 
@@ -202,5 +211,21 @@ impl Options for Config {
         let zeros = positive.iter().filter(|(_, value)| *value == 0);
         problems.extend(zeros.map(|(field, _)| Problem::new(field, "must not be 0")));
         problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_threads_leave_memory_for_rows() {
+        let threads = |data_threads, memory_limit| {
+            Config { data_threads, memory_limit, ..Config::default() }.data_threads_on(64)
+        };
+        assert_eq!(threads(0, 0), 64);
+        assert_eq!(threads(0, 1 << 30), 64);
+        assert_eq!(threads(0, MEMORY_LIMIT_MIN), 8);
+        assert_eq!(threads(12, MEMORY_LIMIT_MIN), 12);
     }
 }

@@ -25,6 +25,9 @@ use tracing::warn;
 use crate::storage::admission;
 use crate::storage::pool::{self, CHUNK_BYTES};
 
+/// Bytes kept free because one row can cause new chunks to be mapped: one for rows and one for
+/// indexes.
+pub(crate) const MARGIN_PER_THREAD_BYTES: u64 = 2 * CHUNK_BYTES as u64;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum interval between reports of rejected keys. The first report is immediate.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,8 +47,7 @@ const EXAMPLES_MAX: usize = 5;
 pub(crate) struct Memory {
     /// The limit in bytes, or `None` if unlimited.
     limit: Option<u64>,
-    /// Bytes kept free because one row can cause new chunks to be mapped: one for rows and one for
-    /// indexes, per thread.
+    /// Bytes kept free for all threads that apply pushes.
     margin: u64,
     /// Resident bytes outside slabs at startup, which is a lower bound from then on.
     program: u64,
@@ -71,7 +73,7 @@ impl Memory {
     pub(crate) fn new(limit: u64, threads: usize) -> anyhow::Result<Self> {
         let mut memory = Memory {
             limit: (limit > 0).then_some(limit),
-            margin: 2 * CHUNK_BYTES as u64 * threads as u64,
+            margin: MARGIN_PER_THREAD_BYTES * threads as u64,
             program: 0,
             other: AtomicU64::new(0),
             rejected: Mutex::default(),
