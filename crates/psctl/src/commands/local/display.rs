@@ -172,7 +172,7 @@ fn describe(result: &Value) -> String {
     let metric = result["monitor"].as_str().unwrap_or_default();
     let mut parts = vec![
         format!("validation {}", number("validation")),
-        format!("step {}", number("clock")),
+        format!("step {}", number("job_steps")),
         format!("epoch {}", number("epoch")),
         match result["value"].as_f64() {
             Some(value) => format!("{metric} {value:.5}"),
