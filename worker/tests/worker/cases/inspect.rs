@@ -1,6 +1,7 @@
 //! Cases for `psctl data inspect`: its schemas train, and its estimates match real jobs.
 
 use downpour::models::Kind;
+use downpour_core::cluster::attachment::AttachmentName;
 use downpour_local::testing::wait_for;
 use serde_json::Value;
 
@@ -29,7 +30,12 @@ fn assert_job_size(case: &Case, job: &str, estimate: &Value, rows: u64) {
         (measured["rows"].as_u64().unwrap() >= rows).then_some(measured)
     });
     assert_close("rows", &estimate["rows"], &measured["rows"], 0.03);
-    assert_close("bytes", &estimate["bytes"], &measured["bytes"], 0.05);
+    // The estimate covers the model. The job also holds its records, such as the drift profile.
+    let properties = measured["properties"].as_object().unwrap().values();
+    let attachments = properties.filter_map(|value| AttachmentName::parse(value.as_str()?));
+    let record_bytes: u64 = attachments.map(|name| name.bytes).sum();
+    let model_bytes = measured["bytes"].as_u64().unwrap() - record_bytes;
+    assert_close("bytes", &estimate["bytes"], &model_bytes.into(), 0.05);
 }
 
 #[test]
