@@ -290,16 +290,23 @@ fn barrier_checkpoint_contains_exactly_the_done_tasks() {
         let trained = || job.values(0..data.rows());
         let once = |count: &f32| (-1.0..0.0).contains(count);
         let rows = data.rows_per_file as usize;
-        let counts = trained();
-        for position in 0..data.files {
+        let saved = trained();
+        let mut begun_tasks = 0;
+        for (position, task) in (0..).zip(saved.chunks(rows)) {
             let done = position < parts.next && !parts.returned.contains(&position);
-            let task = counts.chunks(rows).nth(position as usize).unwrap();
-            let exact = task.iter().all(|count| if done { once(count) } else { *count == 0.0 });
+            let prefix = task.iter().take_while(|count| once(count)).count();
+            let is_whole = if done { prefix == rows } else { prefix % BATCH == 0 };
+            let exact = is_whole && task[prefix..].iter().all(|count| *count == 0.0);
             assert!(exact, "{mode}, {position} of {parts:?}: {task:?}");
+            begun_tasks += usize::from(!done && prefix > 0);
         }
+        // The members of a round stop between two steps of their tasks (8.8).
+        let begun_max = if mode == "sync" { workers.len() } else { 0 };
+        assert!(begun_tasks <= begun_max, "{mode}: {begun_tasks} tasks are partly trained");
+
         Worker::start(&cluster, "again", &dir, 1).wait_success();
-        let counts = trained();
-        assert!(counts.iter().all(once), "{mode}: {counts:?}");
+        let expected = saved.iter().map(|&count| if count == 0.0 { -1.0 } else { count });
+        assert_eq!(trained(), Vec::from_iter(expected), "{mode}");
         job.finish();
     }
 }
