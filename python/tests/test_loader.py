@@ -104,6 +104,15 @@ def test_a_loop_resumes_after_a_break_and_in_a_new_cluster(cluster, clicks, tmp_
     assert "has already done 1 epochs" in caplog.text
 
 
+def test_a_finished_job_leaves_no_empty_progress_bar(cluster, clicks, capsys):
+    for is_finished in (False, True):
+        with cluster.job("finished") as job:
+            job.fit(Net(), clicks, SCHEMA, epochs=1, progress=True)
+        # A bar that stays ends its line, and an erased one does not.
+        assert ("]\n" not in capsys.readouterr().err) == is_finished
+    cluster.delete_job("finished")
+
+
 def test_a_resume_with_fewer_epochs_warns(job, tmp_path, caplog):
     data = tmp_path / "a.csv"
     data.write_text("t,row,click\n" + "".join(f"{row},{row},{row % 2}\n" for row in range(32)))

@@ -634,6 +634,8 @@ class Loader:
             step.leave_loop(loop)
             raise
         finally:
+            # A job that has already finished would leave a bar of "0.00 samples".
+            bar.leave = trains and bar.n > 0
             bar.close()
             self._progressive = None
             loop.close()
