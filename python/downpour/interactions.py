@@ -215,6 +215,9 @@ def prepare(
         output.rename(target)
     fate = "kept" if keep_repeats else "left out; see `keep_repeats`"
     warnings = _WARNINGS | {"repeats": f"events repeat an item of their user, and were {fate}"}
+    if split_at is not None:
+        # Most users have no event in a short test period, which is no fault of the log.
+        del warnings["untested_users"]
     for name, text in warnings.items():
         if counts[name]:
             _log.warning("log: %d %s", counts[name], text)

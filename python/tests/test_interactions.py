@@ -62,6 +62,13 @@ def test_pairs_have_only_earlier_items(tmp_path, monkeypatch, split_at, keep_rep
     assert data.counts["untested_users"] == len(set(LOG.user) - {row[0] for row in test}) > 0
 
 
+@pytest.mark.parametrize("split_at", [None, (20, 25.5)])
+def test_untested_users_are_normal_in_a_split_by_time(tmp_path, caplog, split_at):
+    data = prepare(LOG, tmp_path / "data", split_at=split_at)
+    assert data.counts["untested_users"] > 0
+    assert ("users have no test event" in caplog.text) == (split_at is None)
+
+
 @pytest.mark.parametrize("task", ["pairs", "sequences", "clicks"])
 def test_parallel_columns_have_only_earlier_events(tmp_path, task):
     lines = pd.Series(range(len(LOG)))
