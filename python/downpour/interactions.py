@@ -273,7 +273,7 @@ def _schema(task: Task, history: int, lists: Sequence[_List], has_dates: bool) -
         else:
             parallel.append({**section, "kind": own.kind})
     # Histories start empty and grow with time, which training would report as drift.
-    growing = ["history", *(own.name for own in lists)] if history else []
+    growing = [key["column"] for key in keys[1:]]
     unchecked = [{"name": name, "check": False} for name in growing]
     inputs = {"user": "user", "key": keys, "parallel": parallel, "column": unchecked}
     if task == "clicks":
