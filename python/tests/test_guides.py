@@ -127,7 +127,10 @@ def test_log_guide_reports_the_recall_that_it_serves(tmp_path, monkeypatch):
     earlier = pd.concat(map(pd.read_parquet, [data.train, data.validation]))
     seen = earlier.groupby("user")["item"].agg(list)
     test = pd.read_parquet(data.test)
-    requests = [{"user": {"user": user}, "exclude": seen[user]} for user in test.user]
+    requests = [
+        {"user": {"user": user, "history": list(history)}, "exclude": seen[user]}
+        for user, history in zip(test.user, test.history, strict=True)
+    ]
     inputs = [f"--model={tmp_path}/project/retriever", f"--catalog={data.items}"]
     route = "/v2/models/retriever/recommend"
     served = {}
@@ -142,7 +145,7 @@ def test_log_guide_reports_the_recall_that_it_serves(tmp_path, monkeypatch):
     assert written.to_dict() == {user: list(top) for user, top in served.items()}
     keys = [downpour.hash_ids("item", top).tolist() for top in written]
     assert sorted(searches[-1].tolist()) == sorted(keys)
-    relevant = ranx.Qrels({user: {item: 1} for user, item, _ in test.itertuples(index=False)})
+    relevant = ranx.Qrels({row.user: {row.item: 1} for row in test.itertuples()})
     for name, value in ranx.evaluate(relevant, ranx.Run(served), ["recall@10", "ndcg@10"]).items():
         assert scope["report"][name] == pytest.approx(value, abs=1e-12)
         assert value > scope["report"]["popularity"][name]
