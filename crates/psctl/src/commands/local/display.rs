@@ -148,7 +148,8 @@ impl Totals {
             if self.tasks.is_some() {
                 parts.push(format!("{} samples/s", count(self.samples_per_s as u64)));
             }
-            parts.push(format!("step {}", count(self.clock)));
+            // A validation names the steps of the whole job.
+            parts.push(format!("worker step {}", count(self.clock)));
         }
         parts.push(plural(self.workers, "worker"));
         parts.join(", ")
@@ -213,7 +214,7 @@ mod tests {
         job.sessions.extend([session(Worker, 7, 0.25), session(Worker, 5, f64::NAN)]);
         let totals = Totals::of(&job).unwrap();
         assert_eq!((totals.tasks, totals.samples), (None, 200));
-        assert_eq!(totals.detail(), "loss 0.2500, step 7, 3 workers");
+        assert_eq!(totals.detail(), "loss 0.2500, worker step 7, 3 workers");
 
         let plan = v1::TaskQueuePlan { tasks: 4, epochs: 3, ..Default::default() };
         job.task_queue =
@@ -221,7 +222,7 @@ mod tests {
         job.sessions[2].tasks_leased = 1;
         let totals = Totals::of(&job).unwrap();
         assert_eq!(totals.tasks, Some((5, Some(12))));
-        assert_eq!(totals.detail(), "loss 0.2500, 1,600 samples/s, step 7, 3 workers");
+        assert_eq!(totals.detail(), "loss 0.2500, 1,600 samples/s, worker step 7, 3 workers");
 
         job.sessions[2].progress.as_mut().unwrap().may_stop_early = true;
         assert_eq!(Totals::of(&job).unwrap().tasks, Some((5, None)));
