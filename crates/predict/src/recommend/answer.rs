@@ -141,9 +141,10 @@ impl Index {
         let column = |name: &str| match (request.user.get(name), self.is_of_item(name)) {
             (Some(_), true) => Err(format!("{name:?} comes from the catalog; leave it out")),
             (None, false) => Err(format!(
-                "model {:?} reads {name:?}; send its value or null, or add it to the catalog if it \
-                 describes items",
-                self.model.job()
+                "model {:?} reads {name:?}, but the fields are {:?}; send its value or null under \
+                 that name, or add it to the catalog if it describes items",
+                self.model.job(),
+                Vec::from_iter(request.user.keys())
             )),
             (value, _) => to_column(value.unwrap_or(&Value::Null)).ok_or_else(|| {
                 format!("{name:?} must be a value, a list of values, or weights by key")
