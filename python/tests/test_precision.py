@@ -162,7 +162,7 @@ def test_ready_models_learn_as_well_in_half_precision(cluster, data, name):  # n
         model = MODELS[name]().to(DEVICE, dtype)
         with cluster.job(f"half-precision-{name}", shards=2, fresh=True) as job:
             job.optimizer(model, Adagrad(0.2), Adam(0.03))
-            job.fit(model, data, batch_size=50, epochs=6, pipeline_depth=1, precision=precision)
+            job.fit(model, data, batch_size=50, epochs=12, pipeline_depth=1, precision=precision)
             report = job.evaluate(data)
         return report.get("auc") or report["ndcg@10"]
 
