@@ -157,7 +157,7 @@ def test_a_running_job_can_declare_a_column_rare(train, tmp_path):
     (tmp_path / "a.json").write_text(json.dumps(record(1)))
     assert train(tmp_path) == [1]
     (tmp_path / "a.json").unlink()
-    (tmp_path / "b.json").write_text('{"click": 1, "time": 5}\n' * 1000)
+    (tmp_path / "b.json").write_text('{"click": 1, "Id": 5}\n' * 1000)
     with pytest.raises(downpour.DataError, match="list it in `columns`"):
         train(tmp_path)
     assert len(train(tmp_path, SCHEMA + '[file]\ncolumns = ["id"]')) == 1000
