@@ -110,6 +110,8 @@ def evaluate(
         return None
 
     with model.running_alone(), ExitStack() as undo:
+        # The autocast of PyTorch 2.10 would give the next step copies of weights without gradients.
+        undo.callback(torch.clear_autocast_cache)
         for module in model.module.modules():
             undo.callback(setattr, module, "training", module.training)
         model.module.eval()
