@@ -249,12 +249,14 @@ GRADIENTS = [
     lambda table: table.weight[IDS].sum().backward(),
     lambda table: torch.sparse.mm(torch.eye(50).to_sparse(), table.weight).sum().backward(),
     lambda table: checkpoint(torch.sum, table.weight, use_reentrant=True).backward(),
-    lambda table: table(IDS).sum().backward(inputs=[table.weight]),
     lambda table: torch.autograd.grad(table(IDS).sum(), table.weight, allow_unused=True),
     lambda table: table.weight.grad,
     lambda table: table.weight.register_hook(print),
     lambda table: torch.optim.SGD([table.weight]).step(),
 ]
+# PyTorch 2.10 does not tell the `inputs` about the pass, so only the later use of `grad` raises.
+if torch.__version__ >= "2.11":
+    GRADIENTS.append(lambda table: table(IDS).sum().backward(inputs=[table.weight]))
 
 
 def test_every_use_of_the_gradient_raises(twins):
