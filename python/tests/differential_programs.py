@@ -18,12 +18,14 @@ Options = dict[str, float | bool | str | tuple[float, float]]
 
 
 class Brief:
-    """Makes Hypothesis print only the fields of a dataclass that differ from their defaults."""
+    """Prints only the fields of a dataclass that differ from their defaults."""
 
-    def _repr_pretty_(self, printer, is_cycle: bool) -> None:
+    def __repr__(self) -> str:
         defaults = {own.name: own.default for own in fields(self)}
-        given = {name: value for name, value in vars(self).items() if value != defaults[name]}
-        printer.repr_call(type(self).__name__, (), given)
+        given = [
+            f"{name}={value!r}" for name, value in vars(self).items() if value != defaults[name]
+        ]
+        return f"{type(self).__name__}({', '.join(given)})"
 
 
 @dataclass(frozen=True)
@@ -62,7 +64,7 @@ class Pause:
     is_inside_step: bool = False
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)
 class Step(Brief):
     #: The number of batches whose gradients each worker accumulates.
     batches: int = 1
@@ -83,7 +85,7 @@ class Step(Brief):
         return self.side_users == "all" or (self.side_users == "chief" and worker == 0)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)
 class Run(Brief):
     """One start of the program. Each later one resumes the job."""
 
@@ -101,7 +103,7 @@ class Run(Brief):
         return self.steps[: len(self.steps) - self.shortfall * is_last]
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)
 class Program(Brief):
     runs: tuple[Run, ...]
     sparse: Rule

@@ -264,6 +264,8 @@ class Reference:
         if self.program.has_weights and self.job.first.weight == 0:
             firsts = (Totals.of_weights(next(self.batches(turn)).weights) for turn in turns)
             self.job.first = sum(firsts, Totals())
+        if step.style == "trial" and self.program.consistency == "async":
+            before |= self._statistics_after_trial(turns[0])
         seen = self.average_gradients(script, step, turns)
         for turn in turns:
             self._note_batches(step, turn)
@@ -280,6 +282,15 @@ class Reference:
             replace(turn, results=results | shared | script.finish(step, turn.worker))
             for turn, results in zip(turns, seen, strict=True)
         ]
+
+    def _statistics_after_trial(self, turn: Turn) -> Results:
+        """Outside of rounds, a pass without gradients is stored before the step begins."""
+        buffers = buffers_of(self.model)
+        with torch.no_grad():
+            self.model(next(self.batches(turn)))
+        changed = buffers_of(self.model)
+        load_buffers(self.model, buffers)
+        return {name: value for name, value in changed.items() if name not in BUFFERS}
 
     def average_gradients(self, script: Script, step: Step, turns: Sequence[Turn]) -> list[Results]:
         """Does the work of `DistributedDataParallel` with `find_unused_parameters=True`."""

@@ -20,7 +20,7 @@ from differential_programs import Pause, Program, Rule, Run, Scheduler, Step, pr
 from differential_reference import Reference, buffers_of
 from differential_script import Results, own_turns
 from differential_workers import Training, initial_rows
-from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import HealthCheck, Phase, given, note, settings
 from torch.nn.parallel import DistributedDataParallel
 
 import downpour
@@ -63,6 +63,7 @@ def check_drawn(check: Callable[[Program], None], strategy, count: int, is_rando
                 check(program)
             except Exception:
                 has_failed = True
+                note(repr(program))
                 raise
 
     check_if_new()
@@ -170,6 +171,14 @@ def test_buffers_do_not_depend_on_the_speed_of_members(
         has_batch_norm=True,
         buffers=("center", "seen", "peak"),
     )
+    assert Comparison(cluster, tmp_path).verdict(program) == "equal"
+
+
+@pytest.mark.parametrize("consistency", ["async", "sync"])
+def test_a_skipped_step_follows_a_pass_without_gradients(cluster, tmp_path, consistency):
+    rule = Rule("SGD", {"lr": 0.1})
+    runs = (Run((Step(), Step(style="trial", overflow=(0, "user")), Step())),)
+    program = Program(runs, rule, rule, consistency=consistency, has_batch_norm=True)
     assert Comparison(cluster, tmp_path).verdict(program) == "equal"
 
 
