@@ -16,6 +16,7 @@ pub(crate) struct Flags {
     pub(crate) config: Option<PathBuf>,
     /// Set keys of that file, such as sparse.lr=0.02 or 'model.hidden=[64,32]'. A value that is not
     /// TOML is a string
+    #[allow(rustdoc::broken_intra_doc_links, reason = "this is the text of --help")]
     #[arg(long, value_name = "KEY=VALUE", num_args = 1..)]
     set: Vec<String>,
     /// Comma-separated coordinator addresses (host:port) [key: connect.coordinators]
