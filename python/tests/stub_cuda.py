@@ -227,6 +227,9 @@ class _Call:
         if self.kernel.name in ("_softmax", "_log_softmax") and args[2]:
             # The CPU lacks the option `half_to_float`.
             args = [args[0].float(), args[1], False]
+        if self.kernel.name in ("_softmax_backward_data", "_log_softmax_backward_data"):
+            # The CPU cannot undo that conversion either.
+            return self.kernel.operator(*args[:3], args[0].dtype).to(args[3])
         if self.kernel.name in ("native_batch_norm_backward", "native_layer_norm_backward"):
             # For a layer in half precision, CUDA saves float32 statistics, which the CPU refuses.
             args = [

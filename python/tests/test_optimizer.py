@@ -4,6 +4,7 @@ import copy
 import warnings
 from functools import partial
 
+import devices
 import numpy as np
 import pytest
 import torch
@@ -297,6 +298,8 @@ def test_training_continues_after_a_step_that_is_not_finite(job, data, policy, c
 
 @pytest.mark.parametrize("backend", ["aot_eager", pytest.param("inductor", marks=pytest.mark.full)])
 def test_rows_move_under_torch_compile_without_a_compilation_per_step(job, data, backend):
+    if backend == "inductor" and devices.stub is not None:
+        pytest.skip("the CUDA stub cannot run Triton")
     torch.compiler.reset()
     counter, counts = CompileCounterWithBackend(backend), []
 

@@ -161,7 +161,7 @@ def test_ready_models_learn_as_well_in_half_precision(cluster, data, name):  # n
         torch.manual_seed(0)
         model = MODELS[name]().to(DEVICE, dtype)
         with cluster.job(f"half-precision-{name}", shards=2, fresh=True) as job:
-            job.optimizer(model, Adagrad(0.2), Adam(0.03))
+            job.optimizer(model, Adagrad(0.2), Adam(0.01))
             job.fit(model, data, batch_size=50, epochs=12, pipeline_depth=1, precision=precision)
             report = job.evaluate(data)
         return report.get("auc") or report["ndcg@10"]
