@@ -36,6 +36,7 @@ import time
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import common
 import numpy as np
@@ -96,6 +97,9 @@ class StubClock:
         self.products = 0
         self.marks = []
         stub.skip_values()
+        # Without values, every step would seem to change the quantiles of the numbers, and every
+        # second one would wait for its own gradients.
+        mock.patch("downpour._training._mirror.has_changes", return_value=False).start()
         stub.state.launch_ns = LAUNCH_NS
 
     def end_step(self, is_warm_up):
