@@ -272,28 +272,36 @@ def test_filtered_messages_do_not_hide_an_interrupted_list(job, counter, broker,
         assert caplog.text.count("the rest of a list is trained without") == warnings
 
 
-def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp_path, caplog):
+UNGROUPED = {name: value for name, value in SCHEMA.items() if name != "group"}
+
+
+def begin_stream(job, counter, folder):
+    """Trains two batches of a new stream of lists, and returns its rows and the stream."""
     log = requests(200)
-    (tmp_path / "log").mkdir()
-    write(log, tmp_path / "log/a.parquet")
-    stream = downpour.Stream(tmp_path / "log", follow=False)
-    ungrouped = {name: value for name, value in SCHEMA.items() if name != "group"}
+    folder.mkdir()
+    write(log, folder / "a.parquet")
+    stream = downpour.Stream(folder, follow=False)
     with closing(iter(job.loader(stream, SCHEMA, 256))) as batches:
         for batch in itertools.islice(batches, 2):
             counter.push(batch["key"])
-    for schema in [ungrouped, SCHEMA | {"where": "key > 5"}]:
+    return log, stream
+
+
+def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp_path, caplog):
+    log, stream = begin_stream(job, counter, tmp_path / "log")
+    for schema in [UNGROUPED, SCHEMA | {"where": "key > 5"}]:
         with pytest.raises(downpour.UsageError, match="has changed while the job has untrained"):
             list(job.loader(stream, schema, 256))
     job.save(tmp_path / "saved")
     with cluster.job("other-lists", shards=1, warm_start=tmp_path / "saved") as other:
         Counter(other)
-        list(other.loader(stream, ungrouped, 256))
+        list(other.loader(stream, UNGROUPED, 256))
     assert "may lose or repeat records of the unfinished tasks" in caplog.text
 
     for batch in job.loader(stream, SCHEMA, 256):
         counter.push(batch["key"])
     write(log.assign(key=log.key + len(log)), tmp_path / "log/b.parquet")
-    for batch in job.loader(stream, ungrouped, 256):
+    for batch in job.loader(stream, UNGROUPED, 256):
         counter.push(batch["key"])
     keys, rows = job.table("t").to_numpy()
     assert len(keys) == 2 * len(log)
@@ -302,30 +310,23 @@ def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp
 
 @pytest.mark.parametrize("way", ["leave", "warm start"])
 def test_other_data_does_not_hide_a_change_of_lists(cluster, job, counter, tmp_path, caplog, way):
-    log = requests(200)
-    (tmp_path / "log").mkdir()
-    write(log, tmp_path / "log/a.parquet")
-    stream = downpour.Stream(tmp_path / "log", follow=False)
-    ungrouped = {name: value for name, value in SCHEMA.items() if name != "group"}
-    with closing(iter(job.loader(stream, SCHEMA, 256))) as batches:
-        for batch in itertools.islice(batches, 2):
-            counter.push(batch["key"])
+    log, stream = begin_stream(job, counter, tmp_path / "log")
     psctl(cluster, "stream", "leave", job.name)
-    for batch in job.loader(log.assign(key=log.key + len(log)), ungrouped, 256):
+    for batch in job.loader(log.assign(key=log.key + len(log)), UNGROUPED, 256):
         counter.push(batch["key"])
 
     if way == "warm start":
         job.save(tmp_path / "saved")
         with cluster.job("after-other-data", shards=2, warm_start=tmp_path / "saved") as other:
             own = Counter(other)
-            for batch in other.loader(log[:100], ungrouped, 256):
+            for batch in other.loader(log[:100], UNGROUPED, 256):
                 own.push(batch["key"])
-            list(other.loader(stream, ungrouped, 256))
+            list(other.loader(stream, UNGROUPED, 256))
         assert "may lose or repeat records of the unfinished tasks" in caplog.text
         return
     for _ in range(2):
         with pytest.raises(downpour.UsageError, match="has changed while the job has untrained"):
-            list(job.loader(stream, ungrouped, 256))
+            list(job.loader(stream, UNGROUPED, 256))
     for batch in job.loader(stream, SCHEMA, 256):
         counter.push(batch["key"])
     keys, rows = job.table("t").to_numpy()
