@@ -64,13 +64,16 @@ impl State {
 
     /// Aborts the checkpoint whose barrier gives way to another one, if there is any.
     pub(super) fn withdraw_barrier(&mut self, id: JobId) {
-        let Some(job) = self.cluster.job(id) else { return };
+        let Some(job) = self.cluster.job(id).filter(|job| job.checkpoints.open.is_some()) else {
+            return;
+        };
         let is_reshard = job.view.requests.reshard.is_some();
         let earlier_failure = job.checkpoints.failed.clone();
         let name = job.view.spec.name.clone();
         let problem = "another checkpoint was requested before all workers had reached the \
                        barrier; try again";
         self.abort_checkpoint(id, problem, None);
+        self.job_mut(id).last_failure_mut().for_each(|failed| failed.gave_way = true);
         // A reshard that has neither failed nor completed is due again.
         if is_reshard {
             self.job_mut(id).checkpoints.failed = earlier_failure;

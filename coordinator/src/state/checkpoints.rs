@@ -188,9 +188,7 @@ impl State {
             self.abort_checkpoint(id, "it was canceled", None);
             // The schedule pauses from this time on, which leaves room for another checkpoint.
             let now_ms = self.now_ms;
-            let v1::JobCheckpoints { failed, locations, .. } = &mut self.job_mut(id).checkpoints;
-            let here = locations.first_mut().and_then(|location| location.failed.as_mut());
-            failed.iter_mut().chain(here).for_each(|failed| failed.ended_ms = now_ms);
+            self.job_mut(id).last_failure_mut().for_each(|failed| failed.ended_ms = now_ms);
         }
         let mut ended = self.job(id)?.checkpoints.ended();
         Ok(Reply::Changed(ended.any(|ended| ended.checkpoint == checkpoint && ended.canceled)))
@@ -348,6 +346,14 @@ impl Job {
             let problem = format!("job {:?}: {DENSE_WEIGHTS_LOST}", self.view.spec.name);
             return Err(Rejection::FailedPrecondition(problem));
         }
+        // A group answers a pause by storing its dense weights, after which no barrier is needed.
+        if self.view.requests.paused && self.is_dense_held() && !has_barrier {
+            return Err(Rejection::Conflict(format!(
+                "job {:?} is paused, but its process group has not stored its dense weights yet; \
+                 try again when the group has finished its current step",
+                self.view.spec.name
+            )));
+        }
         let Some(open) = &self.view.requests.checkpoint else { return Ok(()) };
         // A worker that waits for its own checkpoint would never reach the barrier.
         if open.barrier == BarrierState::Awaited && !has_barrier && !self.is_dense_held() {
@@ -394,6 +400,7 @@ impl Job {
             digest: digest(&open, open.saved.iter().map(|saved| saved.lsn)),
             unchanged_ms: 0,
             canceled: ended_ms.is_none(),
+            gave_way: false,
             run: open.task_queue.as_ref().map_or(0, |task_queue| task_queue.run),
             tasks_done: open.task_queue.map_or(0, |task_queue| task_queue.tasks_done),
         };
@@ -406,6 +413,13 @@ impl Job {
             self.checkpoints.failed = Some(ended);
         }
         Some(checkpoint_ref)
+    }
+
+    /// Returns both records of the checkpoint that has just failed: the job's and the location's.
+    pub(super) fn last_failure_mut(&mut self) -> impl Iterator<Item = &mut v1::EndedCheckpoint> {
+        let v1::JobCheckpoints { failed, locations, .. } = &mut self.checkpoints;
+        let here = locations.first_mut().and_then(|location| location.failed.as_mut());
+        failed.iter_mut().chain(here)
     }
 
     /// Returns the location, job name and checkpoint name of this job's newest checkpoint, or else

@@ -37,6 +37,11 @@ impl Machine {
         job.barrier()
     }
 
+    fn has_given_way(&self, name: &str) -> bool {
+        let mut ended = self.state.cluster().job(JOB).unwrap().checkpoints.ended();
+        ended.find(|ended| ended.checkpoint == name).unwrap().gave_way
+    }
+
     /// Returns the error of the last failed checkpoint.
     fn failure(&self) -> String {
         let failed = &self.state.cluster().job(JOB).unwrap().checkpoints.failed;
@@ -93,6 +98,18 @@ fn every_checkpoint_waits_for_the_holder_of_dense_weights() {
     machine.apply_ok(saved("a", 1, 9));
     let manifest = machine.state.cluster().job(JOB).unwrap().manifest().unwrap();
     assert!(!manifest.properties.contains_key(DENSE_HOLDER_PROPERTY));
+}
+
+#[test]
+fn paused_group_is_saved_once_it_has_stored_its_weights() {
+    let (mut machine, _) = Machine::with_job(1, 1);
+    let holder = machine.open(JOB);
+    machine.set_dense_holder(Some(holder));
+    machine.apply(Command::PauseJob(JOB, true)).unwrap();
+    assert!(matches!(machine.apply(start_in("file:///x", "a")), Err(Rejection::Conflict(_))));
+    machine.set_dense_holder(None);
+    machine.apply_ok(start_in("file:///x", "a"));
+    assert_eq!(machine.barrier_state(), BarrierState::None);
 }
 
 #[test]
@@ -181,4 +198,9 @@ fn awaited_barrier_gives_way_to_a_plain_checkpoint() {
     assert_eq!(machine.barrier_state(), BarrierState::None);
     assert!(machine.failure().contains("another checkpoint"), "{}", machine.failure());
     assert_eq!(machine.pending_deletions(), ["a"]);
+    assert!(machine.has_given_way("a"));
+
+    machine.apply_ok(ended("b", "the disk is full"));
+    machine.apply_ok(start_in("file:///x", "c"));
+    assert!(!machine.has_given_way("b"), "it had failed before the next one began");
 }
