@@ -3,12 +3,15 @@
 import json
 import os
 import shutil
+import signal
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import numpy as np
 import pytest
 from clusters import JOB, KEYS, Cluster, Counter, counts, listed, run_psctl, wait_until
-from support import write_parquet
+from support import PROGRAMS, write_parquet
 
 import downpour
 
@@ -24,6 +27,59 @@ def test_saves_elsewhere_do_not_delay_the_schedule(tmp_path):
             return len(listed(tmp_path / "own")) >= 2
 
         wait_until(save_elsewhere)
+
+
+@contextmanager
+def psctl_in_background(cluster, *arguments):
+    command = [PROGRAMS / "psctl", *arguments, "--coordinators", cluster.address, "-o", "json"]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, text=True, **pipes) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+@pytest.mark.parametrize("flags", [[], ["--barrier"]], ids=["default", "barrier"])
+def test_psctl_waits_for_a_checkpoint_in_progress(tmp_path, flags):
+    location = tmp_path / "checkpoints"
+    create = ["checkpoint", "create", JOB, *flags]
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        Counter(job).push()
+        assert set(counts(job)) == {1}
+        cluster.leave()
+        server = cluster.servers[0].child
+        server.send_signal(signal.SIGSTOP)
+        started = cluster.psctl("checkpoint", "create", JOB, "--no-wait", "-o", "json")
+        first = json.loads(started.stdout)["checkpoint"]
+        assert "already in progress" in cluster.psctl(*create, "--no-wait", check=False).stderr
+        with psctl_in_background(cluster, *create) as child:
+            assert f"waiting for checkpoint {first}" in child.stderr.readline()
+            server.send_signal(signal.SIGCONT)
+            output, errors = child.communicate(timeout=120)
+        assert child.returncode == 0, errors
+        second = json.loads(output)["checkpoint"]
+        assert [entry["checkpoint"] for entry in listed(location)] == [first, second]
+
+
+def test_barrier_begins_again_after_the_save_of_a_worker(tmp_path):
+    schema = {"dim": 2, "key": [{"column": "t", "raw": True}]}
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(tmp_path / "checkpoints")
+        model = Counter(job)
+        batches = iter(job.loader({"t": np.tile(KEYS, 64)}, schema, batch_size=8))
+        model.push(next(batches)["t"])
+        with psctl_in_background(cluster, "checkpoint", "create", JOB, "--barrier") as child:
+            # The barrier now waits for the rest of this task, and the worker for its save.
+            wait_until(lambda: cluster.coordinator.count("checkpoint started"))
+            saved = job.save()
+            for batch in batches:
+                model.push(batch["t"])
+            cluster.leave()
+            output, errors = child.communicate(timeout=120)
+        assert child.returncode == 0, errors
+        assert json.loads(output)["checkpoint"] > saved
 
 
 @pytest.mark.parametrize("replicas", [1, 2])

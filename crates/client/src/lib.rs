@@ -77,7 +77,9 @@ mod push;
 mod session;
 mod transport;
 
-pub use control::checkpoint::{CheckpointProgress, fatal_load_failure};
+pub use control::checkpoint::{
+    CheckpointOptions, CheckpointProgress, CheckpointStage, fatal_load_failure,
+};
 pub use control::coordinator::{Coordinators, Member};
 pub use control::replacement::Refusal;
 pub use control::state::{JobState, Route};

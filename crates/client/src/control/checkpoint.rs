@@ -26,6 +26,31 @@ pub struct CheckpointProgress {
     pub problem: Option<String>,
 }
 
+/// The checkpoint that [`Coordinators::take_checkpoint_with`] takes.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckpointOptions<'a> {
+    /// The location. If empty, that of the job's schedule is used.
+    pub uri: &'a str,
+    /// If true, only the changes since the job's last checkpoint in the location are stored.
+    pub incremental: bool,
+    /// See [`Coordinators::create_checkpoint_with_barrier`]. Zero means no barrier.
+    pub barrier_timeout: Duration,
+}
+
+/// What [`Coordinators::take_checkpoint_with`] is waiting for.
+#[derive(Clone, Copy, Debug)]
+pub enum CheckpointStage<'a> {
+    /// Another checkpoint of the job is in progress.
+    Queued {
+        /// The name of that checkpoint.
+        other: &'a str,
+        /// The progress of that checkpoint.
+        progress: &'a CheckpointProgress,
+    },
+    /// The requested checkpoint is in progress.
+    Saving(&'a CheckpointProgress),
+}
+
 impl Coordinators {
     /// Starts a checkpoint. If `uri` is empty, the store of the job's schedule is used.
     ///
@@ -83,27 +108,70 @@ impl Coordinators {
         incremental: bool,
         timeout: Duration,
     ) -> Result<v1::EndedCheckpoint, Error> {
+        let options = CheckpointOptions { uri, incremental, barrier_timeout: Duration::ZERO };
+        self.take_checkpoint_with(job, options, timeout, |_| ()).await
+    }
+
+    /// Like [`Coordinators::take_checkpoint`], but with an optional barrier, and reports each stage
+    /// to `report`. A barrier that gives way to another checkpoint begins again after it.
+    ///
+    /// # Errors
+    /// See [`Coordinators::take_checkpoint`].
+    pub async fn take_checkpoint_with(
+        &self,
+        job: JobId,
+        options: CheckpointOptions<'_>,
+        timeout: Duration,
+        mut report: impl FnMut(CheckpointStage<'_>),
+    ) -> Result<v1::EndedCheckpoint, Error> {
+        let CheckpointOptions { uri, incremental, barrier_timeout } = options;
         let deadline = Instant::now() + timeout;
-        let started = loop {
-            match self.create_checkpoint(job, uri, incremental).await {
+        loop {
+            let created =
+                self.create_checkpoint_with_barrier(job, uri, incremental, barrier_timeout).await;
+            let name = match created {
                 Err(Error::Rejected { code: RejectionKind::Conflict, .. })
-                    if Instant::now() < deadline => {}
-                started => break started?,
-            }
-            let open = self.checkpoints(job).await?.0.open.and_then(|open| open.spec);
-            match open {
-                // A checkpoint that waits for workers, or fails in another location, gives way to
-                // the next request.
-                Some(open)
-                    if open.barrier() != v1::CheckpointBarrier::Pending
-                        && (uri.is_empty() || open.uri == uri) =>
+                    if Instant::now() < deadline =>
                 {
-                    drop(self.wait_for_checkpoint(job, &open.checkpoint, timeout, |_| ()).await?);
+                    self.wait_for_turn(job, uri, timeout, &mut report).await?;
+                    continue;
                 }
-                _ => sleep(POLL_INTERVAL).await,
+                created => created?.checkpoint,
+            };
+            let saving = |progress: &CheckpointProgress| report(CheckpointStage::Saving(progress));
+            let ended = self.wait_for_checkpoint(job, &name, timeout, saving).await?;
+            // A later checkpoint has at least the same pushes, but perhaps no barrier.
+            let is_substitute = !barrier_timeout.is_zero() && ended.checkpoint != name;
+            let may_begin_again = ended.gave_way && Instant::now() < deadline;
+            if !is_substitute && !may_begin_again {
+                return Ok(ended);
             }
-        };
-        self.wait_for_checkpoint(job, &started.checkpoint, timeout, |_| ()).await
+        }
+    }
+
+    /// Waits until a checkpoint in `uri`, which met another one, is worth requesting again.
+    async fn wait_for_turn(
+        &self,
+        job: JobId,
+        uri: &str,
+        timeout: Duration,
+        report: &mut impl FnMut(CheckpointStage<'_>),
+    ) -> Result<(), Error> {
+        let (checkpoints, progress) = self.checkpoints(job).await?;
+        if let Some(open) = checkpoints.open.and_then(|open| open.spec) {
+            let other = open.checkpoint.as_str();
+            let mut queued =
+                |progress: &CheckpointProgress| report(CheckpointStage::Queued { other, progress });
+            // A checkpoint that waits for workers, or fails in another location, gives way to the
+            // next request.
+            let is_here = uri.is_empty() || open.uri == uri;
+            if is_here && open.barrier() != v1::CheckpointBarrier::Pending {
+                return self.wait_for_checkpoint(job, other, timeout, queued).await.map(drop);
+            }
+            queued(&progress);
+        }
+        sleep(POLL_INTERVAL).await;
+        Ok(())
     }
 
     /// Returns the state of a job's checkpoints and the progress of the current one.

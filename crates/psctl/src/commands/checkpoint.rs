@@ -25,6 +25,7 @@ mod schedule;
 mod subject;
 mod verify;
 
+pub(super) use create::take_checkpoint;
 pub(super) use subject::Subject;
 
 #[derive(Debug, clap::Subcommand)]

@@ -8,6 +8,7 @@ use downpour_checkpoint::channel::{self, LIVE};
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Location;
+use downpour_client::CheckpointOptions;
 use downpour_core::id::JobId;
 use downpour_mlflow::Registry;
 use downpour_predict::export::{Exported, Exporter, Options, assist};
@@ -15,7 +16,7 @@ use downpour_predict::{RowType, Unseen};
 use futures::FutureExt as _;
 use indicatif::HumanBytes;
 
-use super::checkpoint::{find_approved, find_served};
+use super::checkpoint::{find_approved, find_served, take_checkpoint};
 use super::job;
 use crate::cli::{Connection, Exit};
 use crate::output::{self, Format, count};
@@ -214,29 +215,18 @@ async fn take(args: &Args, bar: &Progress) -> anyhow::Result<(Location, Option<S
     let coordinators = args.connection.coordinators()?;
     let cluster = args.connection.cluster().await?;
     let job = job::find(&cluster, &args.job)?;
-    let shards = job.shards;
-    let job = JobId(job.job);
     let location = match &args.from {
         Some(location) => location.clone(),
-        None => match coordinators.checkpoints(job).await?.0.schedule {
+        None => match coordinators.checkpoints(JobId(job.job)).await?.0.schedule {
             Some(schedule) if !schedule.uri.is_empty() => Location::from_uri(&schedule.uri)?,
             _ => bail!("job {:?} has no scheduled checkpoint location; pass --from", args.job),
         },
     };
-    let showing = async {
-        loop {
-            tokio::time::sleep(Duration::from_millis(500)).await;
-            if let Ok((_, saving)) = coordinators.checkpoints(job).await {
-                bar.set("saved", saving.shards.into(), u64::from(shards), "shards");
-            }
-        }
+    let options = CheckpointOptions {
+        uri: location.uri(),
+        incremental: true,
+        barrier_timeout: Duration::ZERO,
     };
-    let ended = tokio::select! {
-        ended = coordinators.take_checkpoint(job, location.uri(), true, args.within) => ended?,
-        never = showing => never,
-    };
-    match ended.error.as_str() {
-        "" => Ok((location, Some(ended.checkpoint))),
-        error => bail!("checkpoint {} failed: {error}", ended.checkpoint),
-    }
+    let ended = take_checkpoint(&coordinators, job, options, args.within, bar).await?;
+    Ok((location, Some(ended.checkpoint)))
 }

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use downpour_checkpoint::store::Location;
-use downpour_client::CheckpointProgress;
+use downpour_client::{CheckpointOptions, CheckpointStage, Coordinators};
 use downpour_core::id::JobId;
+use downpour_proto::status::Job;
+use downpour_proto::v1;
 use serde::Serialize;
 
 use crate::cli::{self, Connection, Exit};
@@ -29,6 +31,8 @@ Examples:
 
 Servers write the shard files and a coordinator writes the manifest, so a directory must be shared by all of them.
 
+A job takes one checkpoint at a time. If another one is in progress, the command waits for it first.
+
 A checkpoint in the same location as the job's scheduled checkpoints counts toward their retention \
 limit and is eventually deleted. Use --to with another location to keep it.
 
@@ -50,11 +54,12 @@ pub(crate) struct Args {
     /// Pause all workers between steps while the checkpoint is written
     #[arg(long)]
     barrier: bool,
-    /// Return without waiting for the checkpoint to complete
+    /// Return as soon as the checkpoint has started, and fail instead of waiting for another one
     #[arg(long)]
     no_wait: bool,
-    /// Time limit; with --barrier, workers resume after it even if the checkpoint is incomplete
-    /// [default: 15m, or 2m with --barrier]
+    /// Longest wait for the next shard to be stored. With --barrier, it is instead the time after
+    /// which workers resume, even if the checkpoint is incomplete [default: 15m, or 2m with
+    /// --barrier]
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     within: Option<Duration>,
     #[command(flatten)]
@@ -81,54 +86,31 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
     let cluster = coordinators.cluster().await?.into();
     let job = job::find(&cluster, &args.job)?;
-    let id = JobId(job.job);
     let within =
         args.within.unwrap_or(if args.barrier { BARRIER_TIMEOUT } else { CHECKPOINT_TIMEOUT });
-    // The coordinators take an empty URI for the location of the schedule.
-    let uri = args.to.as_ref().map_or("", Location::uri);
-    // Without waiting, nothing would report that the servers cannot write there.
-    if args.no_wait && args.to.is_some() {
-        coordinators.check_location(uri).await?;
-    }
-    let response = if args.barrier {
-        coordinators.create_checkpoint_with_barrier(id, uri, args.incremental, within).await
+    let options = CheckpointOptions {
+        // The coordinators take an empty URI for the location of the schedule.
+        uri: args.to.as_ref().map_or("", Location::uri),
+        incremental: args.incremental,
+        barrier_timeout: if args.barrier { within } else { Duration::ZERO },
+    };
+    let created = if args.no_wait {
+        start(&coordinators, job, options).await?
     } else {
-        coordinators.create_checkpoint(id, uri, args.incremental).await
-    };
-    let response = response?;
-    let mut created = CreateResult {
-        job: args.job,
-        uri: uri.into(),
-        checkpoint: response.checkpoint,
-        builds_on: response.chain,
-        bytes: None,
-        seconds: None,
-    };
-    if !args.no_wait {
-        let bar = Progress::new(format);
-        let mut reported = BTreeSet::new();
-        let mut saved = 0;
-        let progress = |saving: &CheckpointProgress| {
-            // The count returns to 0 when the checkpoint ends.
-            saved = saving.shards.max(saved);
-            bar.set("saved", saved.into(), u64::from(job.shards), "shards");
-            if let Some(problem) = &saving.problem {
-                super::report_retry(&bar, &mut reported, problem);
-            }
-        };
-        let name = created.checkpoint.clone();
         // Wait past the barrier timeout, so that the coordinator aborts first and reports the
         // cause.
-        let wait_timeout = if args.barrier { within + CHECKPOINT_TIMEOUT } else { within };
-        let ended = coordinators.wait_for_checkpoint(id, &name, wait_timeout, progress).await;
-        let ended = ended?;
-        ensure!(ended.error.is_empty(), "checkpoint {name} failed: {}", ended.error);
-        created.checkpoint = ended.checkpoint;
-        created.builds_on = ended.chain;
-        created.uri = ended.uri;
-        created.bytes = Some(ended.bytes);
-        created.seconds = Some(ended.ended_ms.saturating_sub(ended.created_ms) as f64 / 1000.0);
-    }
+        let timeout = if args.barrier { within + CHECKPOINT_TIMEOUT } else { within };
+        let bar = Progress::new(format);
+        let ended = take_checkpoint(&coordinators, job, options, timeout, &bar).await?;
+        CreateResult {
+            job: args.job,
+            uri: ended.uri,
+            checkpoint: ended.checkpoint,
+            builds_on: ended.chain,
+            bytes: Some(ended.bytes),
+            seconds: Some(ended.ended_ms.saturating_sub(ended.created_ms) as f64 / 1000.0),
+        }
+    };
     output::properties(format, &created, |created| {
         let mut lines = vec![("Checkpoint", created.checkpoint.clone())];
         if created.builds_on > 0 {
@@ -140,4 +122,68 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         }
         lines
     })
+}
+
+/// Starts the checkpoint, and fails if another one is in progress.
+async fn start(
+    coordinators: &Coordinators,
+    job: &Job,
+    options: CheckpointOptions<'_>,
+) -> anyhow::Result<CreateResult> {
+    let CheckpointOptions { uri, incremental, barrier_timeout } = options;
+    // Without waiting, nothing would report that the servers cannot write there.
+    if !uri.is_empty() {
+        coordinators.check_location(uri).await?;
+    }
+    let id = JobId(job.job);
+    let started =
+        coordinators.create_checkpoint_with_barrier(id, uri, incremental, barrier_timeout).await?;
+    Ok(CreateResult {
+        job: job.name.clone(),
+        uri: uri.into(),
+        checkpoint: started.checkpoint,
+        builds_on: started.chain,
+        bytes: None,
+        seconds: None,
+    })
+}
+
+/// Takes the checkpoint after any other that is in progress, and waits until it is complete.
+pub(crate) async fn take_checkpoint(
+    coordinators: &Coordinators,
+    job: &Job,
+    options: CheckpointOptions<'_>,
+    timeout: Duration,
+    bar: &Progress,
+) -> anyhow::Result<v1::EndedCheckpoint> {
+    let mut reported = BTreeSet::new();
+    let mut awaited = String::new();
+    let mut saved = 0;
+    let report = |stage: CheckpointStage<'_>| {
+        let progress = match stage {
+            CheckpointStage::Queued { other, progress } => {
+                if awaited != other {
+                    awaited = other.into();
+                    bar.print(&format!(
+                        "waiting for checkpoint {other}, which is in progress; `psctl checkpoint \
+                         cancel {}` ends it",
+                        job.name
+                    ));
+                }
+                progress
+            }
+            CheckpointStage::Saving(progress) => {
+                // The count returns to 0 when the checkpoint ends.
+                saved = progress.shards.max(saved);
+                bar.set("saved", saved.into(), u64::from(job.shards), "shards");
+                progress
+            }
+        };
+        if let Some(problem) = &progress.problem {
+            super::report_retry(bar, &mut reported, problem);
+        }
+    };
+    let ended = coordinators.take_checkpoint_with(JobId(job.job), options, timeout, report).await?;
+    ensure!(ended.error.is_empty(), "checkpoint {} failed: {}", ended.checkpoint, ended.error);
+    Ok(ended)
 }
