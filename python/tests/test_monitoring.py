@@ -214,8 +214,6 @@ def test_every_query_returns_data_from_prometheus(local: Cluster, tmp_path: Path
         return {rule["name"] for rule in rules() if rule["alerts"]}
 
     def has_failed_a_checkpoint() -> bool:
-        # The worker may have been saving its best model, which would make the request fail early.
-        local.psctl("checkpoint", "cancel", "team/adult")
         options = ["--barrier", "--within=2s", f"--to=file://{tmp_path}/other"]
         assert local.psctl("checkpoint", "create", "team/adult", *options)
         return has_data("downpour_coordinator_checkpoint_failed_timestamp_seconds")

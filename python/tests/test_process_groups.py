@@ -700,19 +700,15 @@ def train_under_an_operator(cluster, name, wrapper, mode, directory):
 @pytest.mark.full
 @pytest.mark.parametrize(("wrapper", "mode"), [("ddp", "async"), ("fsdp", "sync")])
 def test_operator_pauses_and_reshards_a_group(ranks, cluster, name, tmp_path, wrapper, mode):
-    def succeeds(*command):
-        with suppress(Exception):
-            return psctl(cluster, *command) is not None
-
     with ThreadPoolExecutor() as pool:
         training = pool.submit(ranks.run, train_under_an_operator, name, wrapper, mode, tmp_path)
         try:
             wait_until(lambda: (tmp_path / "started").exists() or training.done())
             wait_until(lambda: len(listed(tmp_path / "checkpoints")) >= 2)
             # Each of these may meet a periodic checkpoint.
-            wait_until(lambda: succeeds("job", "reshard", name, "6"))
+            psctl(cluster, "job", "reshard", name, "6")
             psctl(cluster, "job", "pause", name)
-            wait_until(lambda: succeeds("checkpoint", "create", name))
+            psctl(cluster, "checkpoint", "create", name)
             psctl(cluster, "job", "resume", name)
         finally:
             (tmp_path / "hurry").touch()

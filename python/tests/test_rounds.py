@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pandas as pd
 import pytest
 import torch
-from clusters import wait_until
 from support import Net, batches, difference, loss_of, psctl, twin
 from torch import nn
 
@@ -146,8 +145,6 @@ def test_barrier_takes_no_member_of_a_loader_away(cluster, job, in_members, load
     def operate():
         try:
             assert is_training.wait(60)
-            # The schedule takes a checkpoint at the start, and a job takes one at a time.
-            wait_until(lambda: list(tmp_path.glob("checkpoints/*/*/manifest.json")), 30)
             psctl(cluster, "checkpoint", "create", job.name, "--barrier", "--within", "30s")
             psctl(cluster, "job", "reshard", job.name, "3")
         finally:
