@@ -193,7 +193,7 @@ def test_avro_is_read_through_a_registry_that_fails(broker, servers, train):
         deserializer = AvroDeserializer(reader)
         for key in range(300):
             context = serialization.SerializationContext(topic.name, "value", [])
-            # The deserializer needs six bytes; see findings/confluent-short-avro.sh.
+            # The deserializer of confluent-kafka 2.16.2 rejects a record of under six bytes.
             value = serializers[key % 2](record(key) | {"extra": "padding"}, context)
             assert deserializer(value, context)["id"] == key
             producer.produce(topic.name, value, headers=context.headers)

@@ -280,7 +280,7 @@ def test_polars_and_duckdb_parquet(nested, tmp_path, codec):
     path, options = tmp_path / "duckdb.parquet", f"compression {codec}, parquet_version v2"
     copy_with_duckdb(nested, path, f"compression {codec}")
     nested.check(path)
-    # pyarrow cannot read this file's 32-bit integers either (findings/duckdb-v2-int32.sh).
+    # DuckDB 2.0.1 does not wrap the deltas of 32-bit integers, so pyarrow 27 cannot read them.
     copy_with_duckdb(nested, path, options)
     with pytest.raises(DataError, match="without that option"):
         nested.check(path)

@@ -225,5 +225,5 @@ for write in [
     path = CASES / "tables" / write.__name__
     expected = write(path).to_pylist()
     assert pa.table(DeltaTable(path).scan()).sort_by("id").to_pylist() == expected, path
-# deltalake cannot open this table (findings/delta-spark-vector.sh).
+# deltalake 1.7.0 cannot open this table: it rejects a schema that has a Spark ML vector.
 spark_vector(CASES / "tables" / "spark_vector")

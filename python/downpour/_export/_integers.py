@@ -1,7 +1,8 @@
 """Avoids the operators that ONNX Runtime 1.23 gets wrong for integers beyond 32 bits.
 
-That is the last release for Python 3.10, and an export may be served by another release than the
-one that verified it (findings/onnxruntime-int64-clip.sh).
+In 1.23.2 on x86-64, Clip, Max, Min and Sign take 2**31 + 5 for a negative number, so a clamped ID
+selects another row. That is the last release for Python 3.10, and an export may be served by
+another release than the one that verified it.
 """
 
 from typing import TYPE_CHECKING

@@ -692,8 +692,8 @@ def convert(dense: Dense, outputs: list[str], aliases: Aliases) -> "ModelProto":
         # Given a module, torch.onnx.export would fix a batch size that cannot be dynamic.
         program = torch.export.export(dense, (tensors,), dynamic_shapes=shapes, strict=False)
         _torch_private.disable_autocast(program)
-        # The exporter's own attention is wrong for a sample whose keys are all masked, such as an
-        # empty history (findings/onnx-masked-attention.sh).
+        # The attention of torch 2.11.0 with onnxscript 0.7.2 exports to NaN or the values' mean,
+        # not to zeros, for a sample whose keys are all masked, such as an empty history.
         attention = torch.ops.aten.scaled_dot_product_attention.default
         if any(node.target == attention for node in program.graph.nodes):
             decomposed = torch.export.default_decompositions()[attention]

@@ -155,7 +155,10 @@ def _source(name: str, present: Sequence[Hashable]) -> str:
 
 
 def _polars_type(dtype: "polars.DataType") -> "polars.DataType":
-    """Replaces the types that Polars exports in a form that is not valid Arrow (see findings/)."""
+    """Replaces the types that Polars 2.2.0 exports in a form that is not valid Arrow.
+
+    Arrow has no 128-bit integers, and its Rust crate 60.1 refuses the buffer of a Null column.
+    """
     polars = sys.modules["polars"]
     if str(dtype) in ("Int128", "UInt128", "Null"):
         return polars.String

@@ -35,7 +35,8 @@ class Stamp:
     #: Equal versions have equal weights. `None` if the state is unknown, as in a model's copy.
     version: int | None = None
     checkpoint: Checkpoint | None = None
-    #: The state of the training loaders, which trainers do not restore reliably (see findings/).
+    #: The state of the training loaders. Lightning 2.6.6 saves a loader's own state at the end of
+    #: an epoch, but does not load it.
     passes: Mapping[str, object] | None = None
     #: The `checksum` of each dense tensor, which ties the rest of the state dict to this state.
     checksums: list[int] = field(default_factory=list)
