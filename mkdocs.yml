@@ -145,4 +145,6 @@ nav:
       - Simulation: internals/simulation.md
       - A step on a GPU: internals/gpu-steps.md
       - The CUDA stub: internals/cuda-stub.md
-      - Optimizations: internals/optimizations.md
+      - Stale gradients: internals/staleness.md
+      - Performance: internals/performance.md
+      - Testing: internals/testing.md

@@ -12,6 +12,10 @@ DistributedDataParallel (`replicated`) or of TorchRec (`sharded`), without overl
 A case is named SYSTEM/WORKERS. `busy_share` is the share of the time in which the devices work. The
 megabytes are per step, in both directions together, and include all headers. Requires Linux, root
 and iproute2.
+
+Targets: with 8 workers, 4 servers and 2 replicas, at most 4.5 MB of the servers per step, and a
+`busy_share` of 70%. With 10 million dense weights, 4 workers and 1 server, 5.85 steps per second.
+With 4 workers and a link that is 4 or 10 times slower, 85% of the speed without that server.
 """
 
 import argparse

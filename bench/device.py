@@ -24,6 +24,10 @@ The case `models` counts what a step of each ready model asks of the stub, at a 
 `races` are sums, and the others are maxima.
 
 Times are medians of the rounds. Requires Linux, the `downpour` package and pyarrow.
+
+Targets: a `main_ms` of 2.3 without a graph and 0.8 with one, a `busy_share_max` of 90% with a
+graph, 4.0 ms for any other thread, and an `all_ms` of 31. They were set for an AMD EPYC that is
+slower than Zen 5.
 """
 
 import importlib

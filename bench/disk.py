@@ -9,6 +9,10 @@ Run it with the Python that has Downpour, on an idle machine. DIR must be on an 
 needs the extra `onnx`, and three times `--rows-mb` there. All files are deleted afterward.
 
 A memory limit is a cgroup, as in large.py. As in the manifests, a server is told nine tenths of it.
+
+Targets: in `train`, all rows keep their bits, at 60% of the speed in memory. In `capacity`, five
+times the rows train at 40% of the rate per CPU second in memory. A byte that leaves the cache costs
+at most 2.5 bytes of writes and 1.7 bytes of disk.
 """
 
 import argparse

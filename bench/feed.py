@@ -16,6 +16,9 @@ busy_share    The share of the time in which a device that needs 30 ms per step 
               stands for it, which leaves the CPU free as a GPU does.
 
 Each figure is a median. Requires Linux, the `downpour` package and pyarrow.
+
+Targets: a `busy_share` of 65%. A server with an unused disk adds at most 3% to `cpu_ms`, or stays
+within the spread of the runs.
 """
 
 import argparse

@@ -10,6 +10,10 @@ must be on a disk. Pass further options to the server in DOWNPOUR_* variables.
 
 A memory limit is a cgroup, so it counts the page cache too. The script makes it below its own
 cgroup (version 1), or below `--cgroup` (either version), and removes it afterward.
+
+Targets: with memory for a tenth, 45% of the requests per second, and at most twice the p99 for a
+cached row. A server of the group stores at most 40% of the export, and has its slices in half of
+the time that the `--baseline` server takes for all.
 """
 
 import argparse

@@ -17,6 +17,8 @@ for the device. One job trains through these phases:
 `named_s` and `relieved_s` count from the start of phase 3, and `used_again_s` from the end of the
 loss. `regained_share` is the speed of phase 4 divided by that of phase 6. Requires Linux, root,
 iproute2 and nftables.
+
+Targets: a `named_s` of at most 120, and a `regained_share` of 80%.
 """
 
 import argparse

@@ -7,6 +7,9 @@ have their batches in memory, as Downpour has with a `DataLoader`. With `job.loa
 reads and shuffles a Parquet file. All figures are medians, and a ratio is the loader's speed
 divided by that of a peer in the same round.
 
+Targets: the loader is 1.5 times as fast as one PyTorch process, and 1.8 times as fast as
+TensorFlow.
+
 Requires the `downpour` package and pyarrow.
 """
 

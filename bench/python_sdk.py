@@ -11,6 +11,8 @@ A ratio is the median over the rounds, and `auc` is the median of the loader's r
 With `--slices`, each round instead evaluates that file twice, without slices and with 20 of them.
 It compares the CPU time of the worker and the cluster together, and that of the worker alone.
 
+Target: the slices take at most 1.3 times the CPU time.
+
 Requires the `downpour` package and pyarrow.
 """
 

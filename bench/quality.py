@@ -14,6 +14,12 @@ Their peers train on the same events. `SASRec-128x16` has batches of 128 and 16 
 
 In `overlap`, one worker trains on the CUDA stub of the tests, where each step misses the one before
 it, as on a busy GPU. The part `serial` is the same with a pipeline depth of 1.
+
+Targets: the missed step of `overlap` costs at most 0.002 of AUC. With 32 workers on Census-Income,
+the calibration of DeepFM's checkpoints stays between 0.87 and 1.13. TwoTower has 97% of the recall
+of EASE on pairs. Both retrievers match popularity on the timed log, and have 1.2 times its recall
+on the drifting one. SASRec has a recall@10 of 0.18 on sequences, and on a quarter of the users 90%
+of that of the better run with given epochs and batches.
 """
 
 import fnmatch

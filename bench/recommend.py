@@ -8,6 +8,10 @@ Every program has one core, and each ratio is the median of five rounds. The sea
 500 items with the user sent once, and is compared with the user repeated in every row.
 Finally, the server follows a job that trains a tower over as many items, and the catalog grows.
 
+Targets: 4 times the speed of faiss for one query, 2.5 times with a filter, and its speed for 64
+queries. Sending the user once is 2 times as fast with a pooled history, and 8 times with
+self-attention. A new item is returned within 2 s, and a follower's recall is at least 0.98.
+
 Requires the `downpour` package with its `onnx` extra, and faiss.
 """
 

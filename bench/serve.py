@@ -8,6 +8,14 @@ Each server has one core, and the clients have another. Each round measures both
 and every figure is the median over the rounds. Then a server follows the job under load, and
 `freshness_s` is the longest time from the start of an update to a changed score.
 
+`ratio_1` and `ratio_100` compare the requests per second for 1 and 100 rows on 32 connections, in
+rounds of 3 seconds. `ratio_1_serial` has one connection, so no batches form. `p99_ms` is for one
+row. The script fails if a request fails, if the two servers' scores differ by more than 1e-5, or if
+the follower's differ from those of a fresh export.
+
+Targets: a `ratio_1` of 10, a `ratio_100` of 3, and at most 5 s for `freshness_s` and for the first
+answer with `--large-gb 4`.
+
 Requires NumPy, and for the baseline FastAPI, httptools, orjson, PyTorch, safetensors, uvicorn and
 uvloop.
 """

@@ -6,6 +6,13 @@
 
 The function of each case says what it measures. `--baseline` runs the cases in another version of
 Downpour too. The case `lifecycle` needs 16 GiB of memory and 10 GiB in TMPDIR.
+
+Targets, as upper limits: a worker that joins reads 55 MiB before its first batch, and a shuffle
+downloads each byte 2.5 times. A worker with 500 features takes 2,092 MiB. With 200 tables, the
+server takes 200 ms per step at first and 109 ms later, 264 MiB of memory, and 12.5 MiB for a nearly
+empty increment. One of four workers does 35% of shared work. An export takes 3.9 s as f32, and 7.4
+s and 610 MiB of writes as int8. A job and its follower write 738 MiB, and the served model is 10 s
+old.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Runs the code blocks of a documentation page. CONTRIBUTING.md describes the rules.
+"""Runs the code blocks of a documentation page. docs/internals/testing.md describes the rules.
 
 It needs only the package, so that `python pages.py PAGE...` also works in a user's environment.
 """

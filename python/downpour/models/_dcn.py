@@ -19,7 +19,7 @@ class DCNv2(nn.Module):
     """A cross network, whose layers compute `x0 * (W x + b) + x`, and an MLP.
 
     The cross network gets the values of the numbers, and the MLP also their flags and pieces (see
-    `downpour.nn.NumberEncoder`).
+    `downpour.nn.NumberEncoder`), which gain nothing in the cross network.
 
     Source: Wang et al., "DCN V2: Improved Deep & Cross Network and Practical Lessons for Web-scale
     Learning to Rank Systems", WWW 2021.

@@ -12,6 +12,8 @@ from downpour.data._batch import Batch
 from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import UsageError
 
+#: Against the standardized value alone, the encoding gains 0.01 to 0.04 of AUC if a schema has no
+#: buckets. It was chosen on test data (docs/benchmarks.md#rankers).
 _PIECES = 8
 #: Statistics from fewer rows are replaced when more rows arrive.
 _ROWS_MIN = 256
