@@ -19,14 +19,13 @@ const STARTED: [(&str, &[&str]); 3] = [
 ];
 
 /// Files that are not compiled, with the steps that read them and the packages whose tests do.
-const READERS: [(&str, &[&str], &[&str]); 10] = [
+const READERS: [(&str, &[&str], &[&str]); 9] = [
     ("README.md", &["python"], &[WORKER]),
-    ("CHANGELOG.md", &[], &[]),
+    ("CHANGELOG.md", &["python"], &[]),
     ("CONTRIBUTING.md", &[], &[]),
     ("mkdocs.yml", &[], &[]),
     ("docs/", &["reference", "python"], &[WORKER, "downpour-data", "downpour-proto"]),
     ("deploy/", &["k8s", "python"], &["xtask"]),
-    ("findings/", &[], &[]),
     ("python/downpour/", &["python"], &[]),
     ("python/examples/", &["k8s", "python"], &[]),
     ("python/tests/", &["python"], &[WORKER]),
