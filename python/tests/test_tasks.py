@@ -396,6 +396,15 @@ def test_a_run_keeps_the_files_that_it_started_with(cluster, job, clicks, caplog
     assert len(run(cluster, job, clicks.parent)) == len(ROWS) + 80
 
 
+def test_an_unfinished_write_stops_only_a_new_run(cluster, job, clicks):
+    rows = run(cluster, job, clicks.parent, fail_at=4)
+    write_clicks(clicks.with_name("added.parquet"), 80)
+    clicks.with_name("_temporary").mkdir()
+    assert sorted(rows + run(cluster, job, clicks.parent)) == ROWS
+    with pytest.raises(downpour.DataError, match="is running or has failed"):
+        run(cluster, job, clicks.parent)
+
+
 def test_an_epoch_may_end_at_its_known_length(job, clicks, caplog):
     model = Net()
     optimizer = job.optimizer(model)

@@ -29,6 +29,7 @@ mod rest;
 pub(crate) mod row_numbers;
 pub(crate) mod safetensors;
 pub(crate) mod selector;
+pub(crate) mod spark;
 pub(crate) mod split;
 pub(crate) mod storage;
 mod survey;

@@ -1,6 +1,6 @@
 //! Expands the paths that a user gives into data files, and accounts for every file it leaves out.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use downpour_features::filter::{self, Partitions};
@@ -11,7 +11,7 @@ use crate::source::format::{FileName, is_hidden, is_marker};
 use crate::source::selector::Selector;
 use crate::source::storage::{self, Entry, Object, Storage, file_name, in_parallel, join, parent};
 use crate::source::table_formats::{Mark, TABLE_FORMATS, TableFormat};
-use crate::source::{frame, iceberg};
+use crate::source::{frame, iceberg, spark};
 
 /// A file that was selected. Its content has not been examined.
 #[derive(Clone, Debug)]
@@ -42,8 +42,7 @@ pub(crate) enum Skipped {
     Underscore,
     CompressedCopy,
     NotInTable,
-    Temporary,
-    StreamingLog,
+    Uncommitted,
 }
 
 impl Skipped {
@@ -65,12 +64,9 @@ impl Skipped {
             Self::Underscore => "a name that starts with _ is hidden; to read it, name it",
             Self::CompressedCopy => "the decompressed file next to it is read instead",
             Self::NotInTable => "the Delta table's version has no live file there",
-            Self::Temporary => {
-                "a write into this folder is running or has failed, so the data may be incomplete"
-            }
-            Self::StreamingLog => {
-                "this log of Spark Structured Streaming is not used, so files of failed batches \
-                 are read too; write a Delta table to avoid that"
+            Self::Uncommitted => {
+                "the log in _spark_metadata does not list it, so its batch is running or has \
+                 failed; to read it, name it"
             }
         };
         let mut names = Vec::from_iter(paths.iter().take(NAMED_MAX).cloned()).join(", ");
@@ -94,6 +90,12 @@ pub(crate) struct Finder {
     pub(crate) tables: Vec<(Arc<Table>, Option<u64>)>,
     pub(crate) found: Vec<Found>,
     pub(crate) skipped: BTreeMap<Skipped, BTreeSet<String>>,
+    /// The `_temporary` folder of a write that may add to the selected files.
+    pub(crate) unfinished: Option<String>,
+    /// Whether a listed folder is the output of Spark's streaming sink.
+    pub(crate) has_streaming_log: bool,
+    /// For a folder, the names of the files that the sink has committed, if it writes there.
+    committed: HashMap<String, Option<Arc<HashSet<String>>>>,
     /// Number of files and folders that the current path's condition has excluded.
     excluded: usize,
 }
@@ -134,6 +136,7 @@ impl Finder {
             return Err(selector.error(reason));
         }
         self.visit(&selector, roots)?;
+        self.drop_uncommitted(before, is_pattern)?;
         let is_table = self.tables.iter().any(|(_, version)| *version == selector.version);
         if selector.version.is_some() && !is_table {
             return Err(
@@ -172,6 +175,47 @@ impl Finder {
         versions
     }
 
+    /// Leaves out those of the files from `first` on that Spark's streaming sink has not committed.
+    fn drop_uncommitted(&mut self, first: usize, is_pattern: bool) -> Result<()> {
+        for file in self.found.split_off(first) {
+            let path = &file.object.path;
+            let committed = match file.table.is_none() && (is_pattern || !file.named) {
+                true => self.committed_in(parent(path).unwrap_or_default())?,
+                false => None,
+            };
+            match committed.is_none_or(|names| names.contains(file_name(path))) {
+                true => self.found.push(file),
+                false => self.skip(Skipped::Uncommitted, path),
+            }
+        }
+        Ok(())
+    }
+
+    fn committed_in(&mut self, folder: &str) -> Result<Option<Arc<HashSet<String>>>> {
+        if let Some(known) = self.committed.get(folder) {
+            return Ok(known.clone());
+        }
+        let committed = if self.has_folder(folder, spark::LOG) {
+            let log = join(folder, spark::LOG);
+            Some(spark::SinkLog::default().committed(&self.storage, &log)?.into())
+        } else if let Some(above) =
+            filter::partition(file_name(folder)).and_then(|_| parent(folder))
+        {
+            self.committed_in(above)?
+        } else {
+            None
+        };
+        self.committed.insert(folder.into(), committed.clone());
+        Ok(committed)
+    }
+
+    /// Records the `_temporary` folder of a write, unless that adds only to other partitions.
+    fn note_write(&mut self, selector: &Selector, temporary: &str) {
+        if self.unfinished.is_none() && !spark::is_excluded(&self.storage, selector, temporary) {
+            self.unfinished = Some(temporary.into());
+        }
+    }
+
     fn is_obsolete(&self, path: &str) -> bool {
         self.skipped.get(&Skipped::NotInTable).is_some_and(|paths| paths.contains(path))
     }
@@ -180,6 +224,9 @@ impl Finder {
     pub(crate) fn why_empty(&self) -> String {
         if self.excluded > 0 {
             return "no partition meets the condition; compare it with the folder names".into();
+        }
+        if let Some(temporary) = &self.unfinished {
+            return format!("no data file found; {}", spark::unfinished(temporary));
         }
         let warnings = self.skipped.iter().map(|(why, paths)| format!("; {}", why.warning(paths)));
         format!("no data file found{}", warnings.collect::<String>())
@@ -264,7 +311,8 @@ impl Finder {
                 match self.table_of(folder)? {
                     Some(table) => self.add_table(selector, &table, folder)?,
                     None => {
-                        entries.extend(listing.iter().filter(|entry| self.admit(entry)).cloned());
+                        let admitted = listing.iter().filter(|entry| self.admit(selector, entry));
+                        entries.extend(admitted.cloned());
                     }
                 }
             }
@@ -288,6 +336,11 @@ impl Finder {
     ) -> Result<Option<String>> {
         let object = match entry {
             Entry::File(object) => object,
+            // A shell expands `*` to this folder too.
+            Entry::Folder(folder) if file_name(&folder) == spark::TEMPORARY => {
+                self.note_write(selector, &folder);
+                return Ok(None);
+            }
             Entry::Folder(folder) => {
                 // A named folder may be inside a Delta table, whose log has the true partitions.
                 let excluded =
@@ -308,7 +361,7 @@ impl Finder {
         }
         // A shell expands `**` to the uncommitted files of a Spark job too.
         if let Some((output, _)) = object.path.split_once("/_temporary/") {
-            self.skip(Skipped::Temporary, &join(output, "_temporary"));
+            self.note_write(selector, &join(output, spark::TEMPORARY));
             return Ok(None);
         }
         // A link may lead into a table.
@@ -335,13 +388,19 @@ impl Finder {
     }
 
     /// Decides whether an entry of a folder is read, and records why if it is not.
-    fn admit(&mut self, entry: &Entry) -> bool {
+    fn admit(&mut self, selector: &Selector, entry: &Entry) -> bool {
         let path = entry.path();
         let name = file_name(entry.path());
         let parsed = FileName::new(name);
         let why = match entry {
-            Entry::Folder(_) if name == "_temporary" => Skipped::Temporary,
-            Entry::Folder(_) if name == "_spark_metadata" => Skipped::StreamingLog,
+            Entry::Folder(_) if name == spark::TEMPORARY => {
+                self.note_write(selector, path);
+                return false;
+            }
+            Entry::Folder(_) if name == spark::LOG => {
+                self.has_streaming_log = true;
+                return false;
+            }
             Entry::Folder(_) if name.starts_with('_') && is_hidden(name) => Skipped::Underscore,
             _ if name.starts_with('_') && parsed.format.is_some() => Skipped::Underscore,
             _ if is_hidden(name) => return false,

@@ -103,8 +103,8 @@ pub struct Summary {
 /// `iceberg://CATALOG/NAMESPACE.TABLE`. See `docs/guides/data.md`.
 ///
 /// # Errors
-/// Fails if a path has no data, is in a table whose live files are unknown, or includes a file that
-/// is damaged or has an unsupported format or compression.
+/// Fails if a path has no data, is in a table whose live files are unknown, has an unfinished
+/// write, or includes a file that is damaged or has an unsupported format or compression.
 pub fn open<S: AsRef<str>>(paths: &[S], schema: &Schema) -> Result<Files> {
     open_at(paths, schema, &[])
 }
@@ -286,6 +286,7 @@ impl Files {
         let Listing { paths, spec, inventory, .. } = &*self.listing;
         let mut listed = Listed::new(paths, spec, versions)?;
         listed.set_inventory(inventory.clone());
+        listed.accept_unfinished();
         let mut listing = listed.finish(None)?;
         for file in listing.files.extract_if(.., |file| !keep(file.id())) {
             listing.summary.files -= 1;

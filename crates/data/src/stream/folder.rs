@@ -3,7 +3,7 @@
 //! Neither the name nor the modification time of a file tells whether it is new, so the cursor has
 //! a short hash of every file that has been cut.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -19,10 +19,10 @@ use super::sketch::{self, FileId, Origin, Sketch};
 use super::{BUCKET_POLL, Blocks, Cut, CutLimits, Start, Stream, StreamOptions};
 use super::{from_text, lost, to_text, unix_ms};
 use crate::Files;
-use crate::source::discover::{Finder, Found, Skipped};
+use crate::source::discover::{Finder, Found};
 use crate::source::format::FileName;
-use crate::source::lines::Lines;
 use crate::source::selector::Selector;
+use crate::source::spark::SinkLog;
 use crate::source::storage::{Entry, Object, canonical, file_name, join, parent};
 
 /// The most files that a folder may hold.
@@ -94,8 +94,7 @@ pub(super) struct FolderStream {
     reader: FileReader,
     /// The last listing, and when it expires.
     listing: Mutex<Option<(Listing, Instant)>>,
-    /// The names of the data files in each of the current files of Spark's log.
-    spark_log: Mutex<HashMap<String, Vec<String>>>,
+    spark_log: Mutex<SinkLog>,
     warned: Mutex<HashSet<String>>,
 }
 
@@ -142,38 +141,7 @@ impl FolderStream {
                 None => return Ok(None),
             }
         };
-        let entries = storage.list(&log)?;
-        let batch = |path: &str| file_name(path).trim_end_matches(".compact").parse::<u64>().ok();
-        // A compact file includes all earlier batches.
-        let compact = entries.iter().map(Entry::path).filter(|path| path.ends_with(".compact"));
-        let first = compact.filter_map(batch).max().unwrap_or(0);
-        let mut known = self.spark_log.lock();
-        let mut current = HashMap::new();
-        for entry in entries.iter().filter(|entry| batch(entry.path()) >= Some(first)) {
-            let Entry::File(object) = entry else { continue };
-            let key = format!("{object:?}");
-            let names = known.remove(&key).map_or_else(|| self.read_spark_batch(object), Ok)?;
-            current.insert(key, names);
-        }
-        *known = current;
-        Ok(Some(known.values().flatten().cloned().collect()))
-    }
-
-    /// Returns only names, which contain a UUID, because the paths are those of Spark's machines.
-    fn read_spark_batch(&self, object: &Object) -> Result<Vec<String>> {
-        let handle = self.reader.storage.open(object)?;
-        let mut lines = Lines::open(&object.path, &handle, None, 0..u64::MAX)?;
-        let invalid = || {
-            let reason = "this is not version 1 of Spark's log; write a Delta table instead";
-            Error::file(&object.path, reason)
-        };
-        lines.next()?.filter(|version| version == b"v1").ok_or_else(invalid)?;
-        let mut names = Vec::new();
-        while let Some(line) = lines.next()? {
-            let entry: serde_json::Value = serde_json::from_slice(line).map_err(|_| invalid())?;
-            names.push(file_name(entry["path"].as_str().ok_or_else(invalid)?).into());
-        }
-        Ok(names)
+        self.spark_log.lock().committed(storage, &log).map(Some)
     }
 
     fn is_complete(&self, object: &Object) -> bool {
@@ -209,14 +177,12 @@ impl FolderStream {
         let committed = self.committed()?;
         let mut finder = Finder::new(self.reader.storage.clone(), Vec::new());
         finder.add_any(&Selector::parse(&self.path)?)?;
-        let has_other_log =
-            finder.skipped.remove(&Skipped::StreamingLog).is_some() && committed.is_none();
+        let has_other_log = finder.has_streaming_log && committed.is_none();
         if has_other_log || finder.found.iter().any(|found| found.table.is_some()) {
             let reason = "these files belong to a table or to the output of a Spark stream; to \
                  follow a Delta table or such an output, create it first and name its own folder";
             return Err(Error::file(&self.path, reason));
         }
-        finder.skipped.remove(&Skipped::Temporary);
         for (why, paths) in finder.skipped {
             // Writers give their unfinished files ever new names, which are not worth a line each.
             if self.warned.lock().insert(format!("{why:?}")) {

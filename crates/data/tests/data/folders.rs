@@ -69,14 +69,14 @@ fn partition_values_are_columns() {
 fn everything_unread_is_hidden_empty_or_named_in_a_warning() {
     let dir = TestDir::new();
     let named = ["README.md", "rows.json", "a.tar.gz", "b.zip", "a.csv.gz", "part-0", "_b.csv"];
-    for name in named.iter().chain(&["a.csv", "old/a.csv", "_temporary/0/a.csv", ".a.csv.crc"]) {
+    for name in named.iter().chain(&["a.csv", "old/a.csv", ".a.csv.crc"]) {
         dir.file(name, "a\n1\n");
     }
     dir.file("empty.parquet", "");
     let files = open(&[dir.name("")], &schema(NUMBER)).expect("files");
     assert_eq!(files.summary().to_string(), "1 file, 1 rows, 4 bytes");
     let warnings = files.summary().warnings.join("\n");
-    for name in named.iter().chain(&["old", "_temporary"]) {
+    for name in named.iter().chain(&["old"]) {
         assert!(warnings.contains(&dir.name(name)), "{name}: {warnings}");
     }
     assert!(!warnings.contains(".crc") && !warnings.contains("empty.parquet"), "{warnings}");
@@ -128,12 +128,41 @@ fn rows_of_large_text_are_estimated() {
 #[test]
 fn expanded_patterns_read_what_the_folder_does() {
     let dir = TestDir::new();
-    let names = ["a.csv", "a.csv.gz", "README.md", "_temporary/0/b.csv", "day=1/_SUCCESS"];
+    let names = ["a.csv", "a.csv.gz", "README.md", "day=1/_SUCCESS"];
     let mut paths = names.map(|name| dir.file(name, "a\n1\n"));
-    paths[4] = dir.name("day=1");
+    paths[3] = dir.name("day=1");
     let files = open(&paths, &schema(NUMBER)).expect("files");
     assert_eq!(Vec::from_iter(files.files()), [&paths[0]]);
-    assert_eq!(files.summary().warnings.len(), 3, "{:?}", files.summary().warnings);
+    assert_eq!(files.summary().warnings.len(), 2, "{:?}", files.summary().warnings);
+}
+
+#[test]
+fn unfinished_write_is_refused_unless_it_adds_other_rows() {
+    let dir = TestDir::new();
+    let done = dir.file("t/day=1/a.csv", "a\n1\n");
+    let pending = dir.file("t/_temporary/0/task/day=2/b.csv", "a\n2\n");
+    let expanded = [vec![done.clone(), pending], vec![done, dir.name("t/_temporary")]];
+    let named = ["t", "t where day < 3"].map(|path| vec![dir.name(path)]);
+    for paths in expanded.iter().chain(&named) {
+        assert!(message(open(paths, &schema(NUMBER))).contains("is running or has failed"));
+    }
+    for path in ["t where day < 2", "t/*/*.csv"] {
+        assert_eq!(open(&[dir.name(path)], &schema(NUMBER)).expect(path).summary().rows, 1);
+    }
+}
+
+#[test]
+fn only_committed_files_of_a_spark_stream_are_read() {
+    let dir = TestDir::new();
+    let committed = dir.file("t/day=1/a.csv", "a\n1\n");
+    let failed = dir.file("t/day=1/b.csv", "a\n1\n");
+    dir.file("t/_spark_metadata/0", "v1\n{\"path\":\"hdfs://out/day=1/a.csv\"}\n");
+    for path in ["t", "t/day=1", "t/*/*.csv"] {
+        let files = open(&[dir.name(path)], &schema(NUMBER)).expect(path);
+        assert_eq!(Vec::from_iter(files.files()), [&committed]);
+        assert!(files.summary().warnings.concat().contains(&failed), "{path}");
+    }
+    assert_eq!(open(&[failed], &schema(NUMBER)).expect("a named file").summary().rows, 1);
 }
 
 #[test]

@@ -109,6 +109,18 @@ impl DataRecord {
         Ok(paths.pin(&plan.data, file_ids).is_some())
     }
 
+    /// Returns true if the job is in the middle of a run, all of whose files are among `files`.
+    pub(super) fn has_files_of_run(&self, files: &Files) -> Result<bool> {
+        let queue = self.connection.status()?.task_queue.unwrap_or_default();
+        if queue.is_finished() || (queue.samples == 0 && queue.leased == 0) {
+            return Ok(false);
+        }
+        let own = self.connection.properties().get_attached(&RUN_FILES)?;
+        Ok(own.is_some_and(|own| {
+            own.is_proper_subset(files.file_ids()) || own == FileIds::new(files.file_ids())
+        }))
+    }
+
     /// Records the files and the Delta tables of the run that has just been joined.
     pub(crate) fn record_run(&self, files: Option<&Files>) -> Result<()> {
         let file_ids = files.map(|files| FileIds::new(files.file_ids()));

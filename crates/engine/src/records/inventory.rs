@@ -30,7 +30,15 @@ impl DataRecord {
                 _ => {}
             }
         }
-        paths.replace(listed.open(schema)?);
+        let unfinished = listed.accept_unfinished();
+        let files = listed.open(schema)?;
+        // A run in progress keeps its files, so a later write does not concern it.
+        if let Some(error) = unfinished
+            && !self.has_files_of_run(&files)?
+        {
+            return Err(error.into());
+        }
+        paths.replace(files);
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use super::{CACHED_FOOTERS, Files, Listing, SAMPLE_BYTES, Summary, describe};
 use crate::source::discover::{Finder, Found, Skipped};
 use crate::source::format::FileName;
 use crate::source::inventory::{Inventory, stamp};
+use crate::source::spark;
 use crate::source::storage::{self, Storage, in_parallel};
 use crate::source::survey::{Expected, Survey};
 
@@ -168,10 +169,12 @@ impl Listed {
 
     /// Fails if a job such as Spark's has begun to write the files, and has not committed them.
     pub(crate) fn require_finished(&self) -> Result<()> {
-        let reason =
-            "a write into this folder is running or has failed; let it finish, or repeat it";
-        let folder = self.finder.skipped.get(&Skipped::Temporary).into_iter().flatten().next();
-        folder.map_or(Ok(()), |folder| Err(Error::file(folder, reason)))
+        self.finder.unfinished.as_deref().map_or(Ok(()), |folder| Err(spark::unfinished(folder)))
+    }
+
+    /// Lets the files be opened during such a write. Returns the error that this prevents.
+    pub fn accept_unfinished(&mut self) -> Option<Error> {
+        self.finder.unfinished.take().as_deref().map(spark::unfinished)
     }
 
     /// Returns a hash that changes when a file does.
@@ -180,6 +183,7 @@ impl Listed {
     }
 
     pub(super) fn finish(mut self, expected: Option<&Expected>) -> Result<Listing> {
+        self.require_finished()?;
         self.examine(expected, || Result::Ok(()))?;
         let Self { paths, spec, storage, finder, found, positions, sample_bytes, inventory } = self;
         let files = found.into_iter().filter_map(|(found, stamp)| inventory.get(stamp, &found));
