@@ -161,7 +161,7 @@ def fit(
     if model.batch is None and not isinstance(data, Stream) and not has_network:
         # An earlier run or the other workers have done all the work, but an export needs a batch.
         with suppress(DataError) if loader.is_left_behind else nullcontext():
-            rows = Dataset(data, loader.schema, loader.batch_size, shard=False, skip_malformed=True)
+            rows = Dataset(data, loader.schema, loader.batch_size, shard=False, skip_malformed=1.0)
             for batch in islice(rows, 1):
                 model.batch = batch
     return History(fields, replace(recorder.record, timing=loader.timing))

@@ -419,6 +419,7 @@ class Job:
         validation: Validation | None = None,
         check_schema: bool = True,
         allow_unlearnable: bool = False,
+        max_malformed: float = 0.0,
         restart_schedule: bool = False,
         log_dir: _check.Path | None = None,
         log_every: str = "100steps",
@@ -465,6 +466,8 @@ class Job:
                 `False` to predict rows that have no label column.
             allow_unlearnable: Whether to only warn if a model cannot learn from the data, for
                 example because a label's `positive` values match no row.
+            max_malformed: The share of nearby records in training files that may be malformed and
+                skipped, from 0 to 1. By default, the first one raises. A `Stream` has its own.
             restart_schedule: Whether each iteration starts the rules' `lr_schedule` and `warm_up`
                 again, once for all workers (docs/guides/hyperparameters.md).
             log_dir: A directory of this worker for `metrics.jsonl` and `evaluations.jsonl`.
@@ -510,6 +513,7 @@ class Job:
                 pipeline_depth=_checked_depth(pipeline_depth),
                 restart_schedule=bool(restart_schedule),
                 allow_unlearnable=bool(allow_unlearnable),
+                max_malformed=_check.number("max_malformed", max_malformed, 0, 1),
                 log_dir=None if log_dir is None else _check.path("log_dir", log_dir),
                 log_every=_check.instance("log_every", log_every, str),
             ),

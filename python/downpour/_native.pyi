@@ -253,7 +253,7 @@ class Reader:
         schema: Schema,
         options: tuple[int, int | None, int],
         share: tuple[int, int],
-        skip_malformed: bool,
+        max_malformed: float,
     ) -> Reader: ...
     def next(self) -> Columns | None: ...
 

@@ -503,11 +503,11 @@ impl Reader {
         schema: &Schema,
         options: (usize, Option<u64>, u64),
         share: (usize, usize),
-        skip_malformed: bool,
+        max_malformed: f64,
     ) -> PyResult<Self> {
         let (batch_size, seed, epoch) = options;
-        let schema =
-            if skip_malformed { schema.0.for_training([].into()) } else { schema.0.clone() };
+        let mut schema = schema.0.clone();
+        schema.max_malformed = (max_malformed > 0.0).then_some(max_malformed);
         let paths = paths.get(py)?;
         wait(py, move || {
             // The data may be for training or for evaluation, so the milder rules apply.

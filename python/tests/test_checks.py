@@ -88,3 +88,17 @@ def test_dataset_warns_once_for_all_processes_and_epochs(tmp_path):
         logging.getLogger("downpour").removeHandler(handler)
         handler.close()
     assert (tmp_path / "log").read_text().count('"row" is empty') == 1
+
+
+@pytest.mark.parametrize("is_frame", [False, True])
+def test_lists_that_were_written_as_text_are_refused(job, tmp_path, is_frame):
+    rows = {"t": [str([row, row + 1, 7]) for row in range(8)], "click": [0, 1] * 4}
+    lines = [f'"{items}",{click}' for items, click in zip(*rows.values(), strict=True)]
+    data = rows if is_frame else write(tmp_path / "a.csv", lines, "t,click")
+    schema = {"dim": 2, "key": [{"column": "t"}], "label": [{"column": "click"}]}
+    job.optimizer(downpour.nn.Embedding("t", 2))
+    for trains in (True, False):
+        with pytest.raises(downpour.DataError, match=r"written as text, such as .\[0, 1, 7\]"):
+            list(job.loader(data, schema, train=trains))
+    unchecked = schema | {"column": [{"name": "t", "check": False}]}
+    assert sum(map(len, job.loader(data, unchecked))) == 8

@@ -188,7 +188,8 @@ def test_a_bad_record_takes_its_list_with_it(job, counter, tmp_path, caplog, is_
     bad = {100, 200, 300, 399, 400, 500, 501, 1999, *neighbors}
 
     data = downpour.Stream(tmp_path, follow=False) if is_stream else tmp_path
-    assert sorted(read(job, data)) == lists_of(log[~log.request.isin(bad)])
+    options = {} if is_stream else {"max_malformed": 0.01}
+    assert sorted(read(job, data, **options)) == lists_of(log[~log.request.isin(bad)])
     assert "The rest of its list is skipped too" in caplog.text
 
 

@@ -47,8 +47,8 @@ def mixed_keys(rows):
     return np.random.default_rng(rows).choice(KEYS, rows).tolist()
 
 
-def train(job, counter, data, schema=SCHEMA):
-    for batch in job.loader(data, schema):
+def train(job, counter, data, schema=SCHEMA, **options):
+    for batch in job.loader(data, schema, **options):
         counter.push(batch["key"])
 
 
@@ -339,12 +339,13 @@ def test_a_line_break_in_binary_parquet_is_one_bad_record(job, folder, is_stream
     prices[1200] = b"1\n2"
     folder.add(key=mixed_keys(2000), price=prices)
     data = folder.new() if is_stream else folder.path
-    train(job, Counter(job), data, SCHEMA | {"number": [{"column": "price"}]})
+    options = {} if is_stream else {"max_malformed": 0.01}
+    train(job, Counter(job), data, SCHEMA | {"number": [{"column": "price"}]}, **options)
     assert sum(counts(job)) == 1999
 
 
 @pytest.mark.parametrize("kind", ["csv", "parquet", "jsonl"])
-def test_training_skips_a_few_bad_records_of_a_file(job, tmp_path, caplog, kind):
+def test_training_skips_bad_records_of_a_file_only_if_asked(job, tmp_path, caplog, kind):
     path = tmp_path / f"rows.{kind}"
     keys = np.arange(1200)
 
@@ -356,18 +357,21 @@ def test_training_skips_a_few_bad_records_of_a_file(job, tmp_path, caplog, kind)
     counter = Counter(job)
     schema = SCHEMA | {"number": [{"column": "price"}]}
     write(keys[::20])
-    with pytest.raises(DataError, match='column "price"'):
-        train(job, counter, path, schema)
+    with pytest.raises(DataError, match=r'column "price".*Over 1% of the nearby'):
+        list(job.loader(path, schema, max_malformed=0.01))
     bad = [0, 700, 1199]
     write(bad)
+    with pytest.raises(DataError, match=r'column "price".*set max_malformed'):
+        train(job, counter, path, schema)
+    options = {"check_schema": False, "max_malformed": 0.01}
     if kind != "parquet":
         path.write_text(path.read_text() + "cut off\n")
-    with closing(iter(job.loader(path, schema, 256, check_schema=False))) as batches:
+    with closing(iter(job.loader(path, schema, 256, **options))) as batches:
         counter.push(next(batches)["key"])
     # A schema that accepts these records must not move the others.
-    count(job, counter, path, batch_size=256)
+    train(job, counter, path, batch_size=256, max_malformed=0.01)
     assert set(counts(job, np.delete(keys, bad))) == {1}
-    batches = job.loader(path, schema, 100, epochs=2, seed=1, drop_last=True, check_schema=False)
+    batches = job.loader(path, schema, 100, epochs=2, seed=1, drop_last=True, **options)
     assert sum(map(len, batches)) == 2 * 1197
     assert sum(map(len, downpour.Dataset(path, schema, skip_malformed=True))) == 1197
     assert f"row {701 + (kind == 'csv')}: column" in caplog.text

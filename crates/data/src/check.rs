@@ -11,6 +11,7 @@ mod columns;
 mod findings;
 mod inputs;
 mod limits;
+pub(crate) mod printed_lists;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -20,9 +21,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use downpour_core::hash::salt;
 use downpour_core::setting::Setting;
-use downpour_features::encode::column::{Column, Scratch, show};
+use downpour_features::encode::column::{Column, Scratch};
 use downpour_features::{
-    Chunk, Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec, Split,
+    Encoded, Encoder, Error, LabelRule, Objective, Result, Schema, Source, Spec, Split,
 };
 
 use crate::split_reader::SplitReader;
@@ -47,7 +48,7 @@ const REST_ROWS_FACTOR: u64 = 10;
 const LOGGED_MAX: usize = 100;
 
 /// What data is used for, which decides what is checked and what is an error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CheckOptions {
     /// True for training data. Other data may lack the column of sample weights, and its findings
     /// are only warnings.
@@ -55,6 +56,8 @@ pub struct CheckOptions {
     pub labels: LabelUse,
     /// Whether training data from which nothing can be learned gives a warning instead of an error.
     pub allow_unlearnable: bool,
+    /// The share of nearby records in training data that may be malformed and skipped.
+    pub max_malformed: f64,
 }
 
 /// How the labels of a schema are used.
@@ -71,8 +74,12 @@ pub enum LabelUse {
 
 impl CheckOptions {
     /// The default for training data.
-    pub const TRAINING: Self =
-        Self { trains: true, labels: LabelUse::Custom, allow_unlearnable: false };
+    pub const TRAINING: Self = Self {
+        trains: true,
+        labels: LabelUse::Custom,
+        allow_unlearnable: false,
+        max_malformed: 0.0,
+    };
     /// The default for validation and test data.
     pub const EVALUATION: Self = Self { trains: false, ..Self::TRAINING };
     /// For data that is only scored.
@@ -98,8 +105,8 @@ impl DataCheck {
     /// spread over the data. `each` is called with every batch of the sample.
     ///
     /// # Errors
-    /// Fails if a file lacks a column, if a sampled row is invalid, as [`DataCheck::warnings`]
-    /// does, or with the error of a callback.
+    /// Fails if a file lacks a column or has lists as text, if a sampled row is invalid, as
+    /// [`DataCheck::warnings`] does, or with the error of a callback.
     pub fn run<E: From<Error>>(
         schema: &Schema,
         options: CheckOptions,
@@ -248,12 +255,6 @@ impl DataCheck {
         let tally = self.tally();
         let findings = self.findings(&tally);
         let mut problems = findings.unmatched_positives();
-        problems.extend(tally.printed_lists.iter().map(|(column, example)| {
-            format!(
-                "column {column:?} has lists that were written as text, such as {example}, and each \
-                 whole text is one key; use Parquet, or join the items and set `separator`"
-            )
-        }));
         if self.options.trains {
             problems.extend(tally.inputs.warnings(&self.schema));
         }
@@ -377,26 +378,22 @@ impl DataCheck {
 
     fn encoder(&self) -> Arc<Encoder> {
         let mut schema = self.schema.clone();
-        schema.skips_malformed |= self.options.trains;
+        if self.options.trains {
+            schema.max_malformed = Some(self.options.max_malformed);
+        }
         Encoder::new(schema).into()
     }
 
     /// Counts the next chunk, and records the text of labels that have `positive` values.
     fn sample(&self, encoder: &Encoder, reader: &mut SplitReader) -> Result<Option<Encoded>> {
         let Some(chunk) = &reader.read()? else { return Ok(None) };
+        printed_lists::refuse(&self.schema, &reader.split.file, chunk)?;
         let batch = reader.encode(chunk)?;
         let mut tally = self.tally();
         tally.add(&batch);
         tally.inputs.add(encoder.schema(), chunk, &batch);
         let labels = self.schema.labels();
         let mut scratch = Scratch::default();
-        for feature in self.schema.features() {
-            if let Source::Column { column, .. } = &feature.source
-                && let Some(example) = printed_list(chunk, column)
-            {
-                tally.printed_lists.entry(column.clone()).or_insert(example);
-            }
-        }
         for (at, label) in labels.iter().enumerate() {
             let field = chunk.batch.schema_ref().fields().find(&label.column);
             let field = field.filter(|_| matches!(label.rule, LabelRule::OneOf { .. }));
@@ -417,15 +414,6 @@ impl DataCheck {
         }
         Ok(Some(batch))
     }
-}
-
-/// Returns an example if all values of a text file's column look like `[1, 2]`, as pandas and
-/// DuckDB write lists.
-fn printed_list(chunk: &Chunk, column: &str) -> Option<String> {
-    let texts = chunk.delimited_text(column)?;
-    let mut texts = texts.iter().flatten().filter(|text| !text.is_empty());
-    let example = texts.clone().find(|text| text.contains(&b',') || text.contains(&b' '))?;
-    texts.all(|text| matches!(text, [b'[', .., b']'])).then(|| show(example))
 }
 
 /// Orders splits so that every prefix is spread over the data: the first, the last, the middle, the

@@ -41,7 +41,7 @@ impl Files {
             ..Spec::default()
         })?;
         let files = Arc::new(self.clone().read_for(&only_numbers));
-        let encoder = Encoder::new(only_numbers.for_training([].into()));
+        let encoder = Encoder::new(only_numbers.for_training([].into(), 1.0));
         let splits = spread(files.splits()?);
         let rows = (VALUES_MAX / width).clamp(ROWS_MIN, ROWS);
         let mut parts: Vec<Encoded> = Vec::new();

@@ -1,4 +1,4 @@
-//! Reads and encodes one split. For training, it skips a few malformed records.
+//! Reads and encodes one split. For training, it may skip some malformed records.
 //!
 //! The decision depends only on the split and the schema, so all workers get the same rows.
 
@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use arrow_array::RecordBatch;
+use downpour_core::setting::Setting;
 use downpour_features::encode::malformed::reason_to_skip;
 use downpour_features::{Chunk, Encoded, Encoder, Error, Result, Split};
 
@@ -13,9 +14,7 @@ use crate::lists::{self, ListReader, Run};
 use crate::source::row_numbers::locate;
 use crate::{BatchReader, Dataset, LIST_SKIPPED, Rejects, encode_from_file};
 
-/// One of this many records of a split may be malformed.
-const RECORDS_PER_MALFORMED: u64 = 100;
-/// Fewer records cannot tell a bad record from a wrong schema.
+/// In fewer records, a wrong schema is more likely than a bad record.
 const RECORDS_MIN: u64 = 1000;
 /// The longest burst of malformed records that waits for the rest of its split to be judged.
 const BURST_MAX: u64 = 1000;
@@ -60,8 +59,8 @@ impl Records {
 }
 
 /// The rows of a split. With a [schema for training](downpour_features::Schema::for_training), it
-/// fails only if more than 1% of them are malformed. With a `group`, it has whole lists, so its
-/// last rows may be from the next split.
+/// fails only if more of them are malformed than that allows. With a `group`, it has whole lists,
+/// so its last rows may be from the next split.
 pub struct SplitReader {
     pub(crate) split: Arc<Split>,
     /// The number of records that have been read.
@@ -73,7 +72,9 @@ pub struct SplitReader {
     source: Records,
     /// The split of the latest chunk.
     current: Arc<Split>,
-    /// False if a malformed record is an error.
+    /// The share of the records that may be malformed.
+    max_malformed: f64,
+    /// False if a malformed record is an error that does not mention skipping.
     skips: bool,
     /// With a `group`, the records up to the end of the latest chunk that could not be parsed and
     /// have no gap yet.
@@ -84,8 +85,9 @@ pub struct SplitReader {
 
 impl SplitReader {
     pub fn open(dataset: Arc<dyn Dataset>, encoder: &Arc<Encoder>, split: Split) -> Result<Self> {
+        let limit = encoder.schema().max_malformed;
         let skips =
-            encoder.schema().skips_malformed && dataset.estimated_rows() >= Some(RECORDS_MIN);
+            limit.is_some_and(|share| share > 0.0 || dataset.estimated_rows() >= Some(RECORDS_MIN));
         let split = Arc::new(split);
         let source = Records::open(&dataset, encoder, split.clone(), skips)?;
         let encoder = encoder.clone();
@@ -97,6 +99,7 @@ impl SplitReader {
             dataset,
             encoder,
             source,
+            max_malformed: limit.unwrap_or(0.0),
             skips,
             unparsed: VecDeque::new(),
             malformed: Vec::new(),
@@ -130,9 +133,9 @@ impl SplitReader {
 
     /// Returns true if the split would have too many malformed records if it ended here.
     pub(crate) fn is_suspect(&self) -> bool {
-        let allowed = (self.records - self.excluded) / RECORDS_PER_MALFORMED;
+        let allowed = ((self.records - self.excluded) as f64 * self.max_malformed) as u64;
         // A split of long lines has few records.
-        let allowed = allowed.max((2 * self.records >= RECORDS_PER_MALFORMED).into());
+        let allowed = allowed.max((self.records as f64 * self.max_malformed >= 0.5).into());
         self.malformed.len() as u64 > allowed
     }
 
@@ -203,7 +206,8 @@ impl SplitReader {
         let scope = self.current.scope_of_rows();
         let list = if self.encoder.has_lists() { LIST_SKIPPED } else { "" };
         self.malformed.push(format!("{scope}, row {row}: {reason}{list}"));
-        if self.malformed.len() as u64 > BURST_MAX && self.is_suspect() {
+        let is_burst_over = self.max_malformed == 0.0 || self.malformed.len() as u64 > BURST_MAX;
+        if is_burst_over && self.is_suspect() {
             return Err(self.first_error());
         }
         Ok(())
@@ -222,7 +226,16 @@ impl SplitReader {
         let mut error =
             read().err().unwrap_or_else(|| Error::file(&self.split.file, "the file has changed"));
         if let Error::Row { reason, .. } | Error::Value { reason, .. } = &mut error {
-            *reason += ". Over 1% of the nearby records are malformed, which is too many to skip";
+            *reason += &match self.max_malformed {
+                0.0 => format!(
+                    ". Correct the data, or set {} to the share of such records that may be skipped",
+                    Setting::Named("max_malformed")
+                ),
+                share => format!(
+                    ". Over {}% of the nearby records are malformed, which is too many to skip",
+                    (100.0 * share) as f32
+                ),
+            };
         }
         error
     }

@@ -206,6 +206,9 @@ pub struct TrainOptions {
     /// Whether data that a model cannot learn from gives a warning instead of an error.
     /// Default: false.
     pub allow_unlearnable: bool,
+    /// The share of nearby records in files that may be malformed and skipped, from 0 to 1. A
+    /// stream has [its own](Streaming::max_malformed). Default: 0, so the first one is an error.
+    pub max_malformed: f64,
     /// The directory of `metrics.jsonl`, `evaluations.jsonl` and the dumps of non-finite batches.
     /// By default, nothing is written.
     pub log_dir: Option<PathBuf>,
@@ -224,6 +227,7 @@ impl Default for TrainOptions {
             pipeline_depth: None,
             restart_schedule: false,
             allow_unlearnable: false,
+            max_malformed: 0.0,
             log_dir: None,
             log_every: TrainBuilder::LOG_EVERY_DEFAULT.to_string(),
         }
@@ -243,6 +247,9 @@ impl TrainOptions {
         ];
         if let Some((name, _)) = are_zero.iter().find(|(_, is_zero)| *is_zero) {
             return Err(Error::usage(format!("{} must be positive", Setting::Named(name))));
+        }
+        if !(0.0..=1.0).contains(&self.max_malformed) {
+            return Err(invalid("max_malformed", "use a number from 0 to 1"));
         }
         self.log_every().map(drop)
     }
@@ -385,10 +392,13 @@ impl StreamingOptions {
                 invalid("start", "use earliest, latest or a time such as 2026-12-01T00:00:00Z")
             })?),
         };
-        let shares = [("max_malformed", Some(self.max_malformed)), ("min_auc", self.min_auc)];
-        for (name, share) in shares {
+        let shares = [
+            (Setting::MaxMalformed, Some(self.max_malformed)),
+            (Setting::Named("min_auc"), self.min_auc),
+        ];
+        for (setting, share) in shares {
             if share.is_some_and(|share| !(0.0..=1.0).contains(&share)) {
-                return Err(invalid(name, "use a number from 0 to 1"));
+                return Err(Error::usage(format!("{setting}: use a number from 0 to 1")));
             }
         }
         Ok(Streaming {

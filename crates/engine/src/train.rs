@@ -212,6 +212,7 @@ impl TrainBuilder {
         self.log_every = options.log_every()?;
         self.restart_schedule = options.restart_schedule;
         self.checks.allow_unlearnable = options.allow_unlearnable;
+        self.checks.max_malformed = options.max_malformed;
         Ok(self)
     }
 
@@ -321,7 +322,7 @@ impl TrainBuilder {
             (clock, start_position.samples),
             self.planned_samples(&data, &start_position)?,
         )?;
-        let known = KnownInputs::read(&self.job, &layout)?;
+        let known = KnownInputs::read(&self.job, &layout, self.checks.max_malformed)?;
         let marks = KnownMarks::new(self.job.connection());
         let assignment = match self.stream() {
             None => Assignment::Shared(tasks, marks, known),

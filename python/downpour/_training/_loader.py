@@ -142,6 +142,7 @@ class TrainOptions:
     pipeline_depth: int | None
     restart_schedule: bool
     allow_unlearnable: bool
+    max_malformed: float
     log_dir: str | None
     log_every: str
 

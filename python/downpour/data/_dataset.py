@@ -40,7 +40,8 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         seed: The shuffle seed, which must be the same on all workers.
         shard: Whether each training worker reads only its share (see `worker_index`). Pass `False`
             to evaluate all of the data on one worker.
-        skip_malformed: Whether to skip and log up to 1% of bad records, as a training loader does.
+        skip_malformed: The share of nearby records that may be malformed, and are then skipped and
+            logged, as with `max_malformed` of `Job.loader`. `True` stands for 0.01.
 
     Raises:
         DataError: During iteration, if a file is missing or does not match the schema.
@@ -63,14 +64,15 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         shuffle: bool = False,
         seed: int = 0,
         shard: bool = True,
-        skip_malformed: bool = False,
+        skip_malformed: bool | float = False,
     ) -> None:
         self.schema = Schema(schema)
         self._source = self.schema.open(data)
         Dataset.has_sampled |= sampling_rate(self.schema.spec) is not None
         self._batch_size = _check.integer("batch_size", batch_size, 1)
         self._shuffle = bool(shuffle)
-        self._skip_malformed = bool(skip_malformed)
+        share = 0.01 * skip_malformed if isinstance(skip_malformed, bool) else skip_malformed
+        self._max_malformed = _check.number("skip_malformed", share, 0, 1)
         self._seed = _check.integer("seed", seed, 0, 2**64 - 1)
         self._share = (worker_index(), worker_count()) if shard else (0, 1)
         if self._share[0] >= self._share[1]:
@@ -102,7 +104,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         paths = _native.Paths(self._source.paths, self._versions)
         options = (self._batch_size, self._seed if self._shuffle else None, self._epoch)
         schema = Schema(self.schema.native.with_list_lengths(paths))
-        reader = _native.Reader(paths, schema.native, options, (index, count), self._skip_malformed)
+        reader = _native.Reader(paths, schema.native, options, (index, count), self._max_malformed)
         if child is None or child.id == 0:
             self._has_warned.fill_(True)
         while columns := reader.next():

@@ -74,8 +74,6 @@ pub(super) struct Tally {
     pub(super) rows: u64,
     /// True if [`LabelTally::texts`] covers all splits that have been seen.
     pub(super) has_all_texts: bool,
-    /// The key columns whose text looks like a list, each with an example.
-    pub(super) printed_lists: BTreeMap<String, String>,
     pub(super) inputs: InputTally,
     /// A hash of each record that was skipped, because every epoch skips it again.
     pub(super) malformed: BTreeSet<u64>,
@@ -106,7 +104,6 @@ impl Tally {
             rows_seen: 0,
             rows: 0,
             has_all_texts: true,
-            printed_lists: BTreeMap::new(),
             inputs: InputTally::default(),
             malformed: BTreeSet::new(),
             pieces: BTreeMap::new(),

@@ -73,10 +73,16 @@ fn assert_contains(text: &str, expected: &[&str]) {
 }
 
 #[test]
-fn printed_lists_and_other_spellings_of_a_positive_are_warnings() {
-    let data = Data::new("csv", ["y,a\nyes,\"[1, 2]\"\nno,[]\nYes,[3]\n"]);
+fn printed_lists_are_an_error() {
+    let data = Data::new("csv", ["y,a\n1,\"[1, 2]\"\n0,[]\n1,[3]\n"]);
+    assert_contains(&data.error(PLAIN, FIT), &["such as \"[1, 2]\""]);
+}
+
+#[test]
+fn other_spellings_of_a_positive_are_warnings() {
+    let data = Data::new("csv", ["y,a\nyes,1\nno,2\nYes,3\n"]);
     let schema = "key = [{column = 'a'}]\nlabel = [{column = 'y', positive = ['yes']}]";
-    assert_contains(&data.warnings(schema, FIT), &["does not match \"Yes\"", "such as \"[1, 2]\""]);
+    assert_contains(&data.warnings(schema, FIT), &["does not match \"Yes\""]);
 }
 
 const PLAIN: &str = "key = [{column = 'a'}]\nlabel = [{column = 'y'}]";

@@ -64,7 +64,7 @@ fn splits_of_any_size_skip_the_same_lists() {
         _ => format!("{},{id}", request_of(id)),
     });
     let path = dir.file("in.csv", content);
-    let schema = requests().for_training([].into());
+    let schema = requests().for_training([].into(), 0.01);
     let skipped = [1003, 1005, 2012].map(request_of);
     for bytes in [997, 1009, 1511, 1 << 20] {
         let files = open(&[&path], &schema).unwrap().split_size(1, bytes);

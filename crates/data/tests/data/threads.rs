@@ -61,7 +61,7 @@ fn parquet_batches_are_the_same_for_any_threads() {
 #[test]
 fn skipped_records_keep_their_slots_with_any_threads() {
     let dir = TestDir::new();
-    let schema = schema(TEXT_SCHEMA).for_training(BTreeSet::new());
+    let schema = schema(TEXT_SCHEMA).for_training(BTreeSet::new(), 0.01);
     let batches = read(text_files(&dir, &schema, |row| row % 1000 == 500), &schema, 777);
     assert_eq!(batches.iter().flatten().map(|batch| batch.gaps.len()).sum::<usize>(), 20);
 }

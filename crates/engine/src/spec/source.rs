@@ -44,8 +44,10 @@ fn check(
 ) -> Result<Arc<DataCheck>> {
     // A stream's sample may be tiny, and its bad records are skipped.
     let is_stream = source.paths().is_some_and(|paths| paths.is_stream());
-    let options =
-        CheckOptions { allow_unlearnable: options.allow_unlearnable || is_stream, ..options };
+    let options = match is_stream {
+        true => CheckOptions { allow_unlearnable: true, max_malformed: 1.0, ..options },
+        false => options,
+    };
     let check_labels = |batch: &Encoded| match options.labels {
         LabelUse::SchemaLoss if !is_stream => Targets::new(schema, batch, 1.0).map(drop),
         _ => Ok(()),

@@ -42,6 +42,11 @@ impl TrainBuilder {
             "each record of a stream is trained once; leave the number of epochs at 1"
         } else if self.options.validation.as_ref().is_some_and(Validation::keeps_best) {
             "a stream cannot stop early or return to its best model; set a quality limit instead"
+        } else if self.checks.max_malformed > 0.0 {
+            &format!(
+                "a stream has its own limit of malformed records; use {}",
+                Setting::MaxMalformed
+            )
         } else {
             return self.begin_stream(&stream);
         };

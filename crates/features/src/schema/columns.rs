@@ -55,11 +55,11 @@ impl Schema {
         !sections.any(|column| column.check == Some(false) && columns.contains(&&*column.name))
     }
 
-    /// Returns a schema that skips a few malformed records of files, and in which the features in
-    /// `single_valued` accept only one plain value per row.
+    /// Returns a schema that skips malformed records of files up to the share `max_malformed`, and
+    /// in which the features in `single_valued` accept only one plain value per row.
     #[must_use]
-    pub fn for_training(&self, single_valued: BTreeSet<String>) -> Self {
-        Self { single_valued, skips_malformed: true, ..self.clone() }
+    pub fn for_training(&self, single_valued: BTreeSet<String>, max_malformed: f64) -> Self {
+        Self { single_valued, max_malformed: Some(max_malformed), ..self.clone() }
     }
 
     /// Fails if a `[[column]]` has no effect. A schema for other data than the training data may

@@ -54,8 +54,8 @@ pub struct Schema {
     /// The features for which a list or a map is an invalid value.
     pub(crate) single_valued: BTreeSet<String>,
     unused: UnusedInputs,
-    /// Whether a few malformed records of files are skipped.
-    pub skips_malformed: bool,
+    /// For training, the share of nearby records in files that may be malformed and skipped.
+    pub max_malformed: Option<f64>,
 }
 
 /// A categorical feature that is looked up in an embedding table.
@@ -278,7 +278,7 @@ impl Schema {
             condition,
             single_valued,
             unused: UnusedInputs::default(),
-            skips_malformed: false,
+            max_malformed: None,
         };
         if schema.columns().contains("") {
             return Err(Error::schema(

@@ -31,9 +31,10 @@ pub(super) struct Data {
     negative_sampling_rate: Option<SamplingRate>,
 }
 
-/// Returns an encoder that skips a few malformed records, as the training did.
+/// Returns an encoder that skips the malformed records, as the training may have done. If they are
+/// the majority, the data is more likely the wrong one.
 fn training_encoder(schema: &Schema) -> Arc<Encoder> {
-    Encoder::new(schema.for_training(BTreeSet::new())).into()
+    Encoder::new(schema.for_training(BTreeSet::new(), 0.5)).into()
 }
 
 impl Data {
@@ -70,6 +71,10 @@ impl Data {
         let mut schema = model.shared.trained.for_profile();
         let mut listed = Listed::new(paths, &schema.spec().file, &[])?;
         listed.set_inventory(inventory);
+        if options.data.is_none() {
+            // The files were complete when they were trained.
+            listed.accept_unfinished();
+        }
         let files = listed.open(&schema)?;
         let has_column = |column: &&String| {
             files.files().all(|file| files.present(file).is_ok_and(|names| names.contains(column)))

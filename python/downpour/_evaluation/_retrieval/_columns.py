@@ -73,8 +73,8 @@ class Columns:
                 raise DataError(f"{argument}: no column {column!r}; pass data that has {needed}")
         if with_users:
             schema = _with_whole_lists(schema, self.sharing)
-        # This is often the training data.
-        yield from Dataset(source.paths, schema, _READ_ROWS, shard=False, skip_malformed=True)
+        # This is often the training data, whose loader may have skipped records.
+        yield from Dataset(source.paths, schema, _READ_ROWS, shard=False, skip_malformed=0.5)
 
 
 def _with_whole_lists(selected: Schema, names: Collection[str]) -> Schema:

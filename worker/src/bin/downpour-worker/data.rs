@@ -67,6 +67,7 @@ impl Data {
         let training = CheckOptions {
             labels: LabelUse::SchemaLoss,
             allow_unlearnable: config.train.allow_unlearnable,
+            max_malformed: config.train.max_malformed,
             ..CheckOptions::TRAINING
         };
         let evaluation =

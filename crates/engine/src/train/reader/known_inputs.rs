@@ -55,14 +55,14 @@ impl KnownInputs {
         Ok(())
     }
 
-    pub(crate) fn read(job: &Job, layout: &Layout) -> Result<Box<Self>> {
+    pub(crate) fn read(job: &Job, layout: &Layout, max_malformed: f64) -> Result<Box<Self>> {
         let is_checked = layout.checked && !job.stopping();
         let mut single_valued = BTreeSet::new();
         if is_checked {
             let features = LIST_FEATURES.get(&job.status()?.properties)?.into_iter().flatten();
             single_valued.extend(features.filter_map(|(name, is_list)| (!is_list).then_some(name)));
         }
-        let schema = Arc::new(layout.schema.for_training(single_valued));
+        let schema = Arc::new(layout.schema.for_training(single_valued, max_malformed));
         let (watcher, periods) = InputWatcher::new(&schema)?;
         Ok(Box::new(Self {
             monitor: DriftMonitor::new(schema.clone()),
