@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, anyhow, bail};
+use downpour_checkpoint::channel::LIVE;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::repository::{Latest, Repository};
@@ -132,18 +133,32 @@ pub(super) async fn find_approved(
     Ok((repository, manifest))
 }
 
-/// Finds the checkpoint that `channel` serves. A job without any channel, such as one that has no
-/// network, gets that of [`find_approved`].
+/// Finds the checkpoint that a channel serves. A job without any channel, such as one that has no
+/// network, gets that of [`find_approved`]. Without `named`, the channel is `live`, provided that
+/// it serves the job's present life.
 pub(super) async fn find_served(
     location: &Location,
     job: &str,
-    channel: &str,
+    named: Option<&str>,
 ) -> anyhow::Result<(Repository, Manifest)> {
+    let channel = named.unwrap_or(LIVE);
     let repository = open(location).await?;
     let Some(choice) = repository.choice(job, channel).await? else {
         return Box::pin(find_approved(location, job, None)).await;
     };
     let current = repository.latest(job).await.ok().map(|latest| latest.manifest);
+    // A job that has started fresh may have no checkpoint yet.
+    let writer = repository.newest_ownership(job).await?;
+    let fresh_life = writer.filter(|writer| writer.started_fresh).map(|writer| writer.life);
+    let mut lives = fresh_life.iter().chain(current.iter().map(|current| &current.life));
+    if named.is_none() && lives.any(|life| *life != choice.life) {
+        let own = current.filter(|current| current.life != choice.life);
+        bail!(
+            "job {job:?} has started fresh or restored another model, but the channel {channel} \
+             serves the earlier one; pass --channel {channel} for that one, or {} for the job's own",
+            own.map_or_else(|| "--take".into(), |own| format!("--checkpoint {}", own.checkpoint))
+        );
+    }
     let is_current = current.as_ref().is_some_and(|current| current.life == choice.life);
     if is_current && choice.pinned.is_none() {
         return Box::pin(find_approved(location, job, None)).await;
@@ -157,8 +172,8 @@ pub(super) async fn find_served(
     let newer = current.map(|current| current.checkpoint);
     if let Some(current) = newer.filter(|current| *current != served.checkpoint) {
         print_status!(
-            "warning: using checkpoint {}, which the channel {channel} serves, and not the job's \
-             current model; for that, run `psctl model promote` or pass --checkpoint {current}",
+            "using checkpoint {}, which the channel {channel} serves, and not the job's current \
+             model; for that, run `psctl model promote` or pass --checkpoint {current}",
             served.checkpoint
         );
     }

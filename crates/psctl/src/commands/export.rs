@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use downpour_checkpoint::channel::{self, LIVE};
+use downpour_checkpoint::channel;
 use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Location;
@@ -48,10 +48,11 @@ pub(crate) struct Args {
     /// one that --channel serves]
     #[arg(long, value_name = "NAME", conflicts_with = "take")]
     checkpoint: Option<String>,
-    /// The channel whose version is exported; see `psctl model`
-    #[arg(long, value_name = "NAME", default_value = LIVE, value_parser = channel::parse_name)]
+    /// The channel whose version is exported; see `psctl model` [default: live, unless the job has
+    /// started fresh since]
+    #[arg(long, value_name = "NAME", value_parser = channel::parse_name)]
     #[arg(conflicts_with_all = ["checkpoint", "take", "assist"])]
-    channel: String,
+    channel: Option<String>,
     /// Create a new checkpoint and export it. It is written to --from, or by default to the
     /// location of the job's scheduled checkpoints
     #[arg(long)]
@@ -171,7 +172,7 @@ async fn prepare(
         _ => take(args, bar).await?,
     };
     let (repository, manifest) = match checkpoint.as_deref() {
-        None => Box::pin(find_served(&from, &args.job, &args.channel)).await?,
+        None => Box::pin(find_served(&from, &args.job, args.channel.as_deref())).await?,
         name => Box::pin(find_approved(&from, &args.job, name)).await?,
     };
     Ok((exporter, repository, manifest))
