@@ -204,6 +204,21 @@ def test_key_of_another_certificate_is_explained(tmp_path: Path) -> None:
         assert cause in subprocess.run(command, capture_output=True, text=True).stderr
 
 
+def test_tls_alone_opens_no_public_address(tmp_path: Path) -> None:
+    cert, key = certificate(tmp_path, "server")
+    (tmp_path / "tokens").write_text("secret\n")
+    # The server ends at the missing model, before it accepts a connection.
+    command = ["downpour-serve", "--model=absent", "--listen=0.0.0.0:0"]
+    command += [f"--tls-cert={cert}", f"--tls-key={key}"]
+    for flags, cause in [
+        ([], "does not authenticate clients"),
+        ([f"--token-file={tmp_path / 'tokens'}"], "cannot load --model"),
+        ([f"--tls-client-ca={cert}"], "cannot load --model"),
+        (["--insecure"], "cannot load --model"),
+    ]:
+        assert cause in subprocess.run([*command, *flags], capture_output=True, text=True).stderr
+
+
 def test_server_follows_a_job_and_refuses_damage(
     cluster: downpour.Cluster, training: Training, tmp_path: Path
 ) -> None:

@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use downpour_node::config::{self, Program};
 use downpour_node::listen;
 use downpour_node::process::{self, Node};
 use downpour_predict::{Follower, Predictor, Scratch};
+use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
@@ -42,8 +43,7 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     let contents = Credentials::contents(&config);
     let credentials = Credentials::load(&config)?;
     let tls = credentials.tls.is_some();
-    let socket =
-        listen::bind("listen", &config.common.listen, config.common.insecure || tls).await?;
+    let socket = bind(&config).await?;
     downpour_predict::set_row_memory(config.row_memory, config.model.len().max(config.job.len()));
     let mut bases = Vec::new();
     for path in config.model.clone() {
@@ -135,6 +135,21 @@ async fn start(config: Config, node: Node) -> anyhow::Result<()> {
     info!(address = %socket.local_addr()?, tls, "listening for HTTP and gRPC");
     node.shutdown.spawn_critical("requests", listener::serve(server.clone(), socket));
     Ok(())
+}
+
+/// Listens beyond loopback only for encrypted, authenticated requests, unless `--insecure` is set.
+async fn bind(config: &Config) -> anyhow::Result<TcpListener> {
+    let tls = config.tls_cert.is_some();
+    let authenticates = config.tls_client_ca.is_some() || !config.token_file.is_empty();
+    let is_allowed = config.common.insecure || (tls && authenticates);
+    match listen::bind("listen", &config.common.listen, is_allowed).await {
+        Err(listen::Error::NotLoopback { address, .. }) if tls => bail!(
+            "{address} (--listen) can be reached from other machines, and --tls-cert does not \
+             authenticate clients: pass --token-file or --tls-client-ca, or --insecure to serve \
+             anyone"
+        ),
+        bound => Ok(bound?),
+    }
 }
 
 /// Waits until the catalog has been loaded. Its thread does not delay the exit of the process.
