@@ -344,7 +344,12 @@ fn model_files(model: &Model, id: &str, run: Option<&str>) -> [(&'static str, St
         "model_id": id, "model_uuid": id, "run_id": run,
         "utc_time_created": created.replace('T', " ").trim_end_matches('Z'),
     });
-    let packages = [format!("downpour-ml[mlflow]=={version}")];
+    // The package's name is not reserved on PyPI, where pip would install whoever has taken it.
+    let packages = ["mlflow-skinny>=3", "pandas"];
+    let requirements = format!(
+        "# Add the path or URL of a wheel of Downpour {version}.\n{}\n",
+        packages.join("\n")
+    );
     let python = json!({
         "python": PYTHON, "build_dependencies": ["pip"], "dependencies": ["-r requirements.txt"],
     });
@@ -353,7 +358,7 @@ fn model_files(model: &Model, id: &str, run: Option<&str>) -> [(&'static str, St
         "dependencies": [format!("python={PYTHON}"), "pip", {"pip": packages}],
     });
     [
-        ("requirements.txt", packages.join("\n") + "\n"),
+        ("requirements.txt", requirements),
         ("python_env.yaml", format!("{python:#}\n")),
         ("conda.yaml", format!("{conda:#}\n")),
         ("MLmodel", format!("{model:#}\n")),
@@ -370,6 +375,21 @@ mod tests {
         assert!(["", " ", "a/b", "a:b", "a@b", ".."].iter().all(|name| parse_name(name).is_err()));
         assert!(["Champion", "v", "v1a", "a-b_1"].iter().all(|alias| parse_alias(alias).is_ok()));
         assert!(["", "LATEST", "v1", "V20", "a.b"].iter().all(|alias| parse_alias(alias).is_err()));
+    }
+
+    #[test]
+    fn environment_asks_no_index_for_this_package() {
+        let model = Model {
+            directory: PathBuf::new(),
+            job: "ctr".into(),
+            checkpoint: String::new(),
+            columns: Vec::new(),
+            outputs: Vec::new(),
+        };
+        let [(_, requirements), _, (_, conda), _] = model_files(&model, "m-1", None);
+        for text in [requirements, conda] {
+            assert!(text.contains("mlflow-skinny") && !text.contains("downpour"), "{text}");
+        }
     }
 
     #[test]
