@@ -11,6 +11,7 @@ from browsers import needs
 from support import SCHEMA, Net, in_two_workers, write_clicks
 
 import downpour
+from downpour._evaluation import _page
 
 SLICES = [
     {
@@ -82,6 +83,20 @@ def test_page_has_values_in_any_script(tmp_path):
     slices = [SLICES[0] | {"value": value} for value in ("日本", "भारत")]
     downpour.Report(samples=9, slices=slices).to_html(tmp_path / "page.html")
     assert "日本</text>" in (tmp_path / "page.html").read_text("utf-8")
+
+
+@pytest.mark.parametrize(
+    ("kept", "rest"),
+    [
+        ('skipped a malformed record: a.csv: row 7, column "age"', ': "ann@mail" is not a number'),
+        ("skipped a malformed record: a.csv: row 7", ': text follows the quote of "ann@mail"'),
+        ('column "tags" has lists that were written as text', ', such as "[ann@mail, bob]"'),
+        ("training has failed on a batch, and tries again: KeyError", "('ann@mail')"),
+    ],
+)
+def test_page_quotes_no_values_of_the_data(kept, rest):
+    assert _page.without_values(kept + rest) == f"{kept} (the log has the rest)"
+    assert _page.without_values("staleness is high: use 2") == "staleness is high: use 2"
 
 
 def test_history_has_the_metrics_of_each_label(job, capsys):

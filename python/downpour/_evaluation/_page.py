@@ -1,6 +1,7 @@
 """A web page in one file, without scripts or links. Matplotlib draws its charts."""
 
 import io
+import re
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -58,6 +59,20 @@ th, td { padding: 0.2rem 0.6rem; border-bottom: 1px solid #e5e7eb; white-space: 
 """
 
 
+#: What precedes raw values in a warning: the place of a record, a list of examples, or the text of
+#: an exception, which may be anything.
+_QUOTATION = re.compile(
+    r"""\b(?:row|record|line|offset) \d+(?:, column "(?:[^"\\]|\\.)*")?(?=: )"""
+    r"|(?=, such as [\"'\[])|(?<=does not match)(?= \")|\b\w+(?:Error|Exception)(?=\()"
+)
+
+
+def without_values(message: str) -> str:
+    """Cuts a warning off where it may quote the data, because the page is passed on."""
+    found = _QUOTATION.search(message)
+    return message if found is None else f"{message[: found.end()]} (the log has the rest)"
+
+
 class Page:
     """Collects sections, each with its text, tables and charts."""
 
@@ -74,7 +89,7 @@ class Page:
 
     def warnings(self, messages: Sequence[str]) -> None:
         self.heading("Warnings")
-        items = "".join(f"<li>{escape(message)}</li>" for message in messages)
+        items = "".join(f"<li>{escape(without_values(message))}</li>" for message in messages)
         self._append(f'<ul class="warnings">{items}</ul>' if items else "<p>There are none.</p>")
 
     @contextmanager
