@@ -86,26 +86,33 @@ class TensorBoard(Callback):
         >>> history = job.fit(Net(), "clicks.csv", schema, callbacks=[logger])  # doctest: +SKIP
     """
 
-    _writer: "SummaryWriter"
-
     def __init__(self, directory: _check.Path = "runs") -> None:
         _display.require("tensorboard", "callbacks.TensorBoard")
         self._directory = _check.source("directory", directory)
+        self._start: Start | None = None
+        self._writer: SummaryWriter | None = None
 
     def on_start(self, start: Start) -> None:
-        from torch.utils.tensorboard import SummaryWriter
-
-        directory = posixpath.join(self._directory, start.job.lstrip("/"))
-        # The points of the first step itself are from the end of the previous run.
-        self._writer = SummaryWriter(directory, purge_step=start.step + 1 if start.step else 0)
+        self._start = start
 
     def on_metrics(self, event: Event) -> None:
+        # A writer hides the points after its start, so a call that trains nothing opens none.
+        if self._writer is None:
+            from torch.utils.tensorboard import SummaryWriter
+
+            assert self._start is not None
+            directory = posixpath.join(self._directory, self._start.job.lstrip("/"))
+            # The points of the first step itself are from the end of the previous run.
+            step = self._start.step
+            self._writer = SummaryWriter(directory, purge_step=step + 1 if step else 0)
         for name, value in event.metrics.items():
             self._writer.add_scalar(name, value, event.step)
         self._writer.flush()
 
     def on_end(self) -> None:
-        self._writer.close()
+        writer, self._writer = self._writer, None
+        if writer is not None:
+            writer.close()
 
 
 class WeightsAndBiases(Callback):

@@ -178,6 +178,17 @@ def read_tensorboard(directory):
     }
 
 
+def test_a_call_that_trains_nothing_leaves_the_curves(cluster, job, clicks, tmp_path):
+    pytest.importorskip("tensorboard")
+    callbacks = [downpour.callbacks.TensorBoard(tmp_path / "runs")]
+    job.fit(Net(), clicks, SCHEMA, callbacks=callbacks)
+    job.close()
+    [file] = (tmp_path / "runs" / job.name).iterdir()
+    with cluster.job(job.name) as again:
+        assert not again.fit(Net(), clicks, SCHEMA, callbacks=callbacks)["train"]
+    assert list(file.parent.iterdir()) == [file]
+
+
 def wandb_records(path):
     """Yields the records of an offline run, whose file is a LevelDB log behind a short header."""
     from wandb.proto.wandb_internal_pb2 import Record
