@@ -2,6 +2,7 @@
 
 import json
 from contextlib import suppress
+from functools import partial
 
 import numpy as np
 import pandas as pd
@@ -199,3 +200,20 @@ def test_sound_runs_get_no_warning_of_memorizing(job, kind):
     else:
         job.fit(DeepFM(IDS), long_tail(8000, 50), epochs=3, batch_size=256)
     assert not memorizing(job)
+
+
+@pytest.mark.parametrize("is_function", [False, True])
+def test_a_best_score_belongs_to_its_validation_data(cluster, tmp_path, is_function):
+    good = {"item": [0, 1] * 8, "click": [0, 1] * 8}
+    bad = good | {"click": [1, 0] * 8}
+    schema = {"dim": 1, "key": [{"column": "item"}], "label": [{"column": "click"}]}
+    model = DeepFM(schema, hidden=[2])
+    bests = []
+    with cluster.job(f"revalidated-{is_function}", shards=1, checkpoints=tmp_path) as job:
+        for epochs, data in ((3, good), (4, bad), (5, bad)):
+            subject = partial(job.evaluate, data) if is_function else data
+            validation = downpour.Validation(subject, "1epoch", keep_best=True)
+            bests.append(job.fit(model, good, epochs=epochs, validation=validation)["best"])
+    cluster.delete_job(job.name)
+    assert [best["value"] for best in bests] == [1, 0, 0]
+    assert [best["epoch"] for best in bests[1:]] == [4, 4]

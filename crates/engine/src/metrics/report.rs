@@ -39,6 +39,9 @@ pub struct Report {
     /// The metrics of each label, by name. Empty if there is only one label.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, Scores>,
+    /// Why no metric has a value, if the model must not be judged by this data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub withheld: Option<&'static str>,
     /// The problems that an evaluation loop found in its data or its loss.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -73,6 +76,19 @@ pub struct Scores {
     pub rmse: Option<f64>,
     /// The rows or users that each metric covers and leaves out, by the metric's name.
     pub coverage: BTreeMap<&'static str, Coverage>,
+}
+
+impl Report {
+    /// Removes all metrics, and gives `reason` in their coverage.
+    pub(crate) fn withhold(&mut self, reason: &'static str) {
+        self.withheld = Some(reason);
+        self.calibration_curve.clear();
+        for scores in self.labels.values_mut().chain([&mut self.scores]) {
+            let mut coverage = std::mem::take(&mut scores.coverage);
+            coverage.values_mut().for_each(|metric| _ = metric.undefined.get_or_insert(reason));
+            *scores = Scores { coverage, ..Scores::default() };
+        }
+    }
 }
 
 impl std::ops::Deref for Report {
@@ -238,7 +254,16 @@ impl Scorer {
         let calibration_curve =
             calibrated.map(|metrics| metrics.curve.points()).unwrap_or_default();
         let samples = self.samples;
-        Report { samples, version: None, sampled, scores, labels, warnings, calibration_curve }
+        Report {
+            samples,
+            version: None,
+            sampled,
+            scores,
+            labels,
+            withheld: None,
+            warnings,
+            calibration_curve,
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! What the loops of one process share.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -44,6 +45,8 @@ pub(crate) struct Loops {
     known_progress: Arc<Mutex<KnownProgress>>,
     /// It outlasts a loop, because a program may run one for each epoch.
     memorizing: Arc<Mutex<MemorizingCheck>>,
+    /// The IDs of the data that this process has evaluated for the validation in progress.
+    validated_data: Mutex<BTreeSet<String>>,
 }
 
 impl Loops {
@@ -61,6 +64,7 @@ impl Loops {
             progress: Mutex::default(),
             known_progress: Arc::default(),
             memorizing: Arc::default(),
+            validated_data: Mutex::default(),
         }
     }
 
@@ -156,6 +160,10 @@ impl Loops {
         };
         self.known_progress.lock().set(progress);
         Ok(())
+    }
+
+    pub(crate) fn validated_data(&self) -> &Mutex<BTreeSet<String>> {
+        &self.validated_data
     }
 
     /// Returns true while a loop of this process must validate the model for the job.

@@ -54,7 +54,8 @@ pub struct Validation {
     /// the first step, and may stay the best. Default: false.
     pub keep_best: bool,
     /// Identifies the validation data. If it differs from that of the previous validation, the best
-    /// score and the patience start afresh. See [`Validation::with_data`]. Default: empty.
+    /// score and the patience start afresh. See [`Validation::with_data`]. Default: the data that
+    /// the loop's first validation evaluates.
     pub data: String,
     /// The paths of the validation data. Before each validation, their Delta tables return to the
     /// version of the run's earlier validations. See [`Validation::with_data`]. Default: none.
@@ -392,7 +393,10 @@ impl State {
         self.adopt_rates(Some(options), rates);
         let forgot_best = self.best.as_ref().and_then(|best| match () {
             () if best.monitor != monitor => Some("the monitored metric has changed"),
-            () if unversioned(&self.data) != unversioned(&options.data) => {
+            // Without an ID, the data is unknown, and the best model is not given up for that.
+            () if !self.data.is_empty()
+                && unversioned(&self.data) != unversioned(&options.data) =>
+            {
                 Some("the validation data has changed")
             }
             () if self.import != import => Some("rows have been imported since"),
@@ -574,6 +578,8 @@ mod tests {
         assert!(state.observe(&options(), &metrics, observed()).unwrap().improved);
         let options = Validation { monitor: "logloss".parse().ok(), ..options() };
         assert!(state.observe(&options, &metrics, observed()).unwrap().improved);
+        assert!(!state.observe(&options, &metrics, observed()).unwrap().improved);
+        let options = Validation { data: "first".into(), ..options };
         assert!(!state.observe(&options, &metrics, observed()).unwrap().improved);
         let options = Validation { data: "other".into(), ..options };
         assert!(state.observe(&options, &metrics, observed()).unwrap().improved);

@@ -20,6 +20,8 @@ use crate::{Error, Result};
 /// Number of batches to prefetch.
 const PIPELINE_DEPTH: usize = 3;
 
+const TRAINED: &str = "an earlier run or another worker has already trained the model on this data";
+
 /// A builder for an evaluation, returned by [`Job::evaluation`].
 #[must_use = "call `start`"]
 pub struct EvaluateBuilder {
@@ -28,6 +30,7 @@ pub struct EvaluateBuilder {
     is_sampled: bool,
     sharing: Option<Sharing>,
     warnings: Vec<String>,
+    withheld: Option<&'static str>,
 }
 
 /// What an evaluation reads.
@@ -59,6 +62,7 @@ pub struct Evaluation {
     reading: Reading,
     share: Option<Share>,
     warnings: Vec<String>,
+    withheld: Option<&'static str>,
     /// Accumulates the metrics. Add the model's output for each step to it.
     pub scorer: Scorer,
 }
@@ -75,6 +79,7 @@ impl Job {
             is_sampled: false,
             sharing: None,
             warnings: Vec::new(),
+            withheld: None,
         }
     }
 }
@@ -112,8 +117,8 @@ impl EvaluateBuilder {
         self
     }
 
-    /// Makes the report warn if the job is further than this program, as after a restart, so that
-    /// it has trained on the data, or may have.
+    /// Checks whether the job is further than this program, as after a restart. If it has trained
+    /// on the data, the report has no metrics. If it only may have, the report warns.
     ///
     /// # Errors
     /// Fails if the coordinators are unreachable.
@@ -126,16 +131,21 @@ impl EvaluateBuilder {
         let data = data_id(dataset.as_ref())?;
         let is_behind = |seed| passes.is_behind(job, RunKey::first(&order_id(&data, seed)));
         let warning = if is_behind(Some(TrainBuilder::READ_DEFAULT.seed))? || is_behind(None)? {
-            "an earlier run or another worker has already trained the model on this data, so these \
-             are not the metrics of unseen data"
+            // A validation needs its score, and only compares it with others of the same data.
+            self.withheld = (!job.loops().is_validator()).then_some(TRAINED);
+            format!(
+                "{TRAINED}, so it gives no metrics of unseen data; to score trained data on \
+                 purpose, evaluate it after its training loop, or open the job without joining it"
+            )
         } else if passes.is_overtaken(job)? {
             "an earlier run or another worker has already trained the model beyond this program's \
              last loop, so these may not be the metrics of unseen data"
+                .to_owned()
         } else {
             return Ok(self);
         };
-        job.warning_log().warn("evaluated after training", warning);
-        self.warnings.push(warning.into());
+        job.warning_log().warn("evaluated after training", &warning);
+        self.warnings.push(warning);
         Ok(self)
     }
 
@@ -190,6 +200,14 @@ impl EvaluateBuilder {
         if layout.schema.spec().user.is_some() {
             scorer.expect_user_rows(data.dataset().estimated_rows().unwrap_or(0));
         }
+        if self.steps.job.loops().is_validator() {
+            self.steps
+                .job
+                .loops()
+                .validated_data()
+                .lock()
+                .insert(data_id(data.dataset().as_ref())?);
+        }
         let TrainBuilder { job, read_options: options, .. } = self.steps;
         let share = match self.sharing.filter(|_| !job.stopping()) {
             Some(sharing) => Share::join(&job, sharing, &data, &scorer)?,
@@ -197,7 +215,14 @@ impl EvaluateBuilder {
         };
         let reading = Reading { job, options, data: (layout, data) };
         let steps = reading.start(if share.is_some() { 0..0 } else { 0..usize::MAX })?;
-        Ok(Evaluation { steps, reading, share, warnings: self.warnings, scorer })
+        Ok(Evaluation {
+            steps,
+            reading,
+            share,
+            warnings: self.warnings,
+            withheld: self.withheld,
+            scorer,
+        })
     }
 }
 
@@ -249,7 +274,9 @@ impl Evaluation {
             let loss = self.steps.warn_of_loss(&losses, |large| losses.evaluation(&report, large));
             report.warnings.extend(loss);
         }
-        if report.samples > 0 {
+        if let Some(reason) = self.withheld {
+            report.withhold(reason);
+        } else if report.samples > 0 {
             self.steps.job.log_evaluation(&report);
         }
         Ok(report)

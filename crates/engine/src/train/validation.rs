@@ -1,5 +1,6 @@
 //! Validation during training: tells the caller when it is due, and applies the result to the job.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -53,6 +54,8 @@ pub(super) struct Validator {
     best: BestModel,
     view: v1::Validation,
     state: State,
+    /// The number of the job's validations before this loop.
+    earlier_validations: u64,
     log: Option<(PathBuf, File)>,
     events: Events,
     /// True once the work at the end of training is done.
@@ -140,6 +143,7 @@ impl Validator {
             tasks,
             best,
             view,
+            earlier_validations: state.validations,
             state,
             log: log.transpose()?,
             events: job.events().clone(),
@@ -147,6 +151,19 @@ impl Validator {
             assisted: None,
             is_assisting: false,
         })
+    }
+
+    /// Identifies the data of a validation that has `evaluated` these datasets.
+    ///
+    /// Only a loop's first validation can bring other data. A caller that draws a new sample each
+    /// time would otherwise never have a score to beat.
+    fn data(&self, options: &Validation, evaluated: BTreeSet<String>) -> String {
+        let is_first = self.state.validations == self.earlier_validations;
+        match () {
+            () if !options.data.is_empty() => options.data.clone(),
+            () if is_first && !evaluated.is_empty() => Vec::from_iter(evaluated).join("+"),
+            () => self.state.data.clone(),
+        }
     }
 
     /// Takes the result of [`changed`].
@@ -311,8 +328,10 @@ impl Steps {
         if matches!(self.sharing(), Some(Sharing::Assistant(_))) {
             return Ok(());
         }
-        let Some(Validator { options: Some(options), tasks, best: best_model, state, .. }) =
-            &self.validator
+        let evaluated = std::mem::take(&mut *self.job.loops().validated_data().lock());
+        let Some(
+            validator @ Validator { options: Some(options), tasks, best: best_model, state, .. },
+        ) = &self.validator
         else {
             return Err(Error::usage("the loop was started without `validation`"));
         };
@@ -329,6 +348,7 @@ impl Steps {
         };
         // They have been logged once, and would be repeated with every result.
         line.remove("warnings");
+        let options = &Validation { data: validator.data(options, evaluated), ..options.clone() };
         let mut state = state.clone();
         let clock = view.clock;
         let epoch = tasks.epochs_done();
