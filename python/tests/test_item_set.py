@@ -252,7 +252,9 @@ def test_every_command_gives_the_same_lists(job, tmp_path):
     leaky = users.assign(seen=[[*own, own[-1]] for own in lists])
     report = job.evaluate(leaky)
     assert report["seen_targets"] == len(lists) and "answer away" in str(report["warnings"])
-    assert "'item' is ignored" in str(job.evaluate(users.assign(item=1))["warnings"])
+    with pytest.raises(downpour.UsageError, match="has the column 'item'"):
+        job.evaluate(users.assign(item=1))
+    assert job.evaluate(test.assign(item=[own[-1] for own in test["seen"]])) == job.evaluate(test)
     model = downpour.load(tmp_path / "model")
     assert downpour.Recommender(model, catalog).unseen == {"item": unseen / 32}
     with pytest.raises(downpour.ModelError, match="seen none of its 2 keys"):

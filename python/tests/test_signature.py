@@ -194,10 +194,37 @@ def test_a_refused_declaration_is_not_stored(job):
     assert not job.signature.outputs
 
 
-def test_declaring_a_regression_as_binary_warns(job, caplog):
+def test_declaring_a_regression_as_binary_is_refused(job):
     job.optimizer(Heads())
-    job.evaluate(CLICKS.assign(click=CLICKS.item), SCHEMA, outputs="logits")
-    assert "declares it as binary" in caplog.text
+    with pytest.raises(UsageError, match="declares it as binary"):
+        job.evaluate(CLICKS.assign(click=CLICKS.item), SCHEMA, outputs="logits")
+    assert not job.signature.outputs
+
+
+def test_declaring_a_probability_as_a_logit_is_refused(job, tmp_path):
+    model = Heads(squashed)
+    for call in (
+        lambda: job.fit(model, CLICKS, SCHEMA, outputs="logits"),
+        lambda: job.evaluate(CLICKS, outputs="logits"),
+        lambda: mean_score(job, tmp_path, outputs="logits"),
+    ):
+        with pytest.raises(UsageError, match="remove the sigmoid"):
+            call()
+    assert not job.signature.outputs
+
+
+def test_labels_refute_the_signature_of_a_trained_model(job, tmp_path):
+    model = downpour.models.DeepFM(SCHEMA, hidden=[4])
+    job.optimizer(model, dense=downpour.optim.SGD(0.1))
+    job.fit(
+        model,
+        CLICKS,
+        batch_size=200,
+        epochs=5,
+        loss=lambda batch: F.mse_loss(model(batch), batch.labels),
+    )
+    with pytest.raises(UsageError, match="taken as logits, but as such"):
+        job.export(tmp_path)
 
 
 def test_a_declaration_stays_with_the_job(cluster, job, tmp_path):

@@ -247,6 +247,9 @@ def test_a_late_chief_learns_that_its_data_was_trained(cluster, job):
         return "already trained" in str(evaluate(job, data)[0].get("warnings"))
 
     assert warns(day(0))
-    assert not warns(day(1))
+    report = job.evaluate(day(0), SCHEMA, lambda batch: counter(batch["key"]), slices="count")
+    assert report["rmse"] is None and "already trained" in report["coverage"]["rmse"]["undefined"]
+    assert report["slices"][0]["metrics"].get("rmse") is None
+    assert not warns(day(1)) and evaluate(job, day(1))[0]["rmse"] == 0
     train(job, counter, day(0))
-    assert not warns(day(0))
+    assert not warns(day(0)) and evaluate(job, day(0))[0]["rmse"] == 4

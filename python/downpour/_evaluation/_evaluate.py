@@ -14,7 +14,7 @@ from torch import Tensor
 
 from downpour import metrics
 from downpour._base import _check
-from downpour._evaluation import _outputs, _retrieval
+from downpour._evaluation import _outputs, _retrieval, _targets
 from downpour._evaluation._label_slices import LabelSlices
 from downpour._evaluation._outputs import Reading
 from downpour._evaluation._slices import Division, Slicer, Slicing
@@ -24,7 +24,7 @@ from downpour._training._worker import Worker
 from downpour.data._batch import Batch
 from downpour.data._schema import RANKING_OBJECTIVES
 from downpour.data._signature import Outputs
-from downpour.data._source import Data, Source
+from downpour.data._source import Data
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
@@ -47,6 +47,8 @@ def validator(
     if callable(subject):
         return lambda sharing: subject()
     plain = load(subject)
+    # This should fail before the first epoch is trained.
+    _targets.require_read(plain)
     options = _retrieval.Options(seen=_retrieval.Seen(trained_on))
     k = _cutoff(given.monitor or "")
     return lambda sharing: evaluate(worker, plain, options, given.predict, k=k, sharing=sharing)
@@ -92,6 +94,7 @@ def evaluate(
         slicing: The slices, for which the loader's schema has been extended.
     """
     model = worker.require_model()
+    _targets.require_read(plain)
     options = replace(plain.options, device=model.device, has_metrics=True, sampled=sampled)
     if k is None and any(own in RANKING_OBJECTIVES for own in plain.schema.objectives.values()):
         k = _CUTOFF_DEFAULT
@@ -178,26 +181,26 @@ def _report(
     else:
         warnings = loader.report.get("warnings", ())
         report = retrieval.report(cutoffs or [_CUTOFF_DEFAULT], warnings, divisions)
-    for message in _ignored_targets(loader):
-        report.setdefault("warnings", []).append(message)
-        _log.warning("%s", message)
+    if reason := loader.report.get("withheld"):
+        _withhold(report, reason)
+        return report | {"withheld": reason}
     # The engine has tracked the other metrics.
     if ranked := {name: value for name, value in report.items() if "@" in name}:
         model.native.log_evaluation(json.dumps(ranked))
     return report
 
 
-def _ignored_targets(loader: Loader) -> list[str]:
-    """Warns of a column that `last_of` replaces, because the lists may then lack their target."""
-    schema = loader.schema.native
-    unread = set(schema.all_columns()) - set(schema.columns())
-    if not unread or not isinstance(loader.source, Source):
-        return []
-    return [
-        f"column {column!r} is ignored, because the schema predicts the last item of each list; "
-        "append it to the list, or pass a schema without `last_of`"
-        for column in unread.intersection(schema.columns_in(loader.source.paths))
-    ]
+def _withhold(section: dict[str, Any], reason: str) -> None:
+    """Removes the metrics that Python has added to a report. The engine has removed its own."""
+    for name in section:
+        if "@" in name:
+            section[name] = None
+    for coverage in section.get("coverage", {}).values():
+        coverage.setdefault("undefined", reason)
+    for of_label in section.get("labels", {}).values():
+        _withhold(of_label, reason)
+    for part in section.get("slices", ()):
+        part |= {"metrics": dict.fromkeys(part["metrics"]), "intervals": {}}
 
 
 class _LabelScores:

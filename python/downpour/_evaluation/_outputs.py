@@ -4,7 +4,6 @@ The answer comes from the call's `outputs`, or else from the job's signature. Wh
 inferred, checked and stored (docs/reference/python.md#signatures).
 """
 
-import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple, TypeGuard, get_args
@@ -20,8 +19,6 @@ from downpour.data._batch import Batch
 from downpour.data._schema import RANKING_OBJECTIVES, VALUE_OBJECTIVES, Schema
 from downpour.data._signature import Kind, Output, Outputs, Signature
 from downpour.errors import UsageError
-
-_log = logging.getLogger("downpour")
 
 #: A model that has trained for fewer steps may fit its labels better in the wrong reading.
 YOUNG_STEPS = 100
@@ -117,7 +114,7 @@ class Reading:
             is_retriever = self._is_own and kinds == {"vectors"}
             is_needed = not is_retriever and (has_labels or "logits" in kinds)
         else:
-            is_needed = checks_argument or isinstance(self._given, Mapping)
+            is_needed = checks_argument or self._given not in ("probabilities", "values")
         if not is_needed:
             yield
             return
@@ -155,11 +152,12 @@ class Reading:
                 given = given if is_soft else None
             output = Output(given, result.label) if given else self._find(result, objective)
             if given == "logits" and self._is_bounded(result):
-                _log.warning(
-                    "`outputs` says that %r is a logit, but it is a probability", result.name
+                raise UsageError(
+                    f"`outputs` says that the results for {result.name!r} are logits, but "
+                    f"{_describe_bounded(result)}"
                 )
             if objective == "regression" and given in ("logits", "probabilities"):
-                self._warn_unless_soft(result.label, batch)
+                self._require_soft(result.label, batch)
             if output.kind == "probabilities":
                 width = len(result.classes) or 1
                 require_probabilities(result.name, result.values().reshape(-1, width))
@@ -168,19 +166,31 @@ class Reading:
         self.trials = lambda result: iter(())
         return [self._outputs[name].kind for name in names]
 
-    def contradiction(self, results: Sequence[Result], batch: Batch | None) -> str | None:
-        """Returns a message if the labels of `batch` contradict a kind that was inferred."""
+    def contradiction(
+        self, results: Sequence[Result], batch: Batch | None, *, of_signature: bool = False
+    ) -> str | None:
+        """Returns a message if the labels of `batch` contradict a kind that was inferred.
+
+        With `of_signature`, it checks every kind that this call has not declared.
+        """
         for result in results:
             output = self._outputs[result.name]
-            if not output.inferred or output.kind == "values":
+            is_checked = output.inferred or (of_signature and self._may_be_refuted(result))
+            if not is_checked or output.kind == "values":
                 continue
             if means := self._misfit(output.kind, result, batch):
                 return (
-                    f"the model's results for {result.name!r} look like {output.kind}, but as such "
-                    f"they predict {means[0]:.3g} on average, and the labels' mean is "
+                    f"the model's results for {result.name!r} are taken as {output.kind}, but as "
+                    f"such they predict {means[0]:.3g} on average, and the labels' mean is "
                     f"{means[1]:.3g}; {_FIX}. Pass outputs='values' if they are neither"
                 )
         return None
+
+    def _may_be_refuted(self, result: Result) -> bool:
+        # Class weights move the mean prediction away from that of the labels on purpose.
+        labels = self._schema.spec.get("label", ()) if self._schema else ()
+        is_weighted = any({"positive_weight", "negative_weight"} & own.keys() for own in labels)
+        return not is_weighted and not declared(self._given, result.name)
 
     def doubt(self, results: Sequence[Result], batch: Batch | None) -> str | None:
         """Returns a message if a result that is taken as a logit may be a probability.
@@ -229,13 +239,12 @@ class Reading:
         if new:
             self._stored = _signature.store(self._job, Signature(new))
 
-    def _warn_unless_soft(self, label: str | None, batch: Batch | None) -> None:
+    def _require_soft(self, label: str | None, batch: Batch | None) -> None:
         labels = self._labels(label, batch)
         if self._is_own and labels is not None and not _probe.are_probabilities(labels):
-            _log.warning(
-                "label %r has values outside of 0 to 1, but `outputs` declares it as binary, also "
-                "for later calls; if it is a regression, pass outputs='values' to job.export",
-                label,
+            raise UsageError(
+                f"label {label!r} has values outside of 0 to 1, but `outputs` declares it as "
+                "binary; pass outputs='values', or give the label a `threshold` in the schema"
             )
 
     def _in_schema(self) -> Mapping[str, str]:
@@ -287,9 +296,8 @@ class Reading:
             # A program may add a sigmoid for serving, which the export would then apply twice.
             if known.kind == "logits" and self._is_bounded(result):
                 raise UsageError(
-                    f"the signature says that the results for {result.name!r} are logits, but this "
-                    "model's always lie between 0 and 1; pass outputs='probabilities', or remove "
-                    f"the {'softmax' if result.classes else 'sigmoid'}"
+                    f"the signature says that the results for {result.name!r} are logits, but "
+                    f"{_describe_bounded(result)}"
                 )
             return known
         if result.classes:
@@ -307,6 +315,13 @@ class Reading:
                 f"probabilities; {_FIX}. Pass outputs='values' if they are neither"
             )
         return Output(found, result.label, inferred=True)
+
+
+def _describe_bounded(result: Result) -> str:
+    return (
+        "this model's always lie between 0 and 1; pass outputs='probabilities', or remove the "
+        + ("softmax" if result.classes else "sigmoid")
+    )
 
 
 def _misfit(
