@@ -117,6 +117,10 @@ def test_model_trains_resumes_exports_and_serves(cluster, job, data, tmp_path, n
         assert later == pytest.approx({2: losses[2], 3: losses[3]})
         torch.testing.assert_close(predictions(model, rows), expected)
         resumed.export(tmp_path / "model")
+        if "score" in expected:
+            # A retriever's export skips the unknown item of the last history.
+            known = ROWS | {"seen": [*ROWS["seen"][:3], []], "click": [0, 1] * 2}
+            expected = predictions(model, write_parquet(tmp_path / "known.parquet", **known))
     cluster.delete_job(name)
     torch.testing.assert_close(served(tmp_path, name), expected, atol=1e-5, rtol=1e-4)
     # Some runtimes narrow 64-bit keys without an error.

@@ -297,7 +297,7 @@ def vectors_of(trained, rows):
 
 
 def scores_of(trained, rows):
-    vectors = vectors_of(trained, rows)
+    vectors = vectors_of(trained, list(map(without_unknown_items, rows)))
     return pytest.approx((vectors["user"] * vectors["item"]).sum(1), abs=1e-4)
 
 

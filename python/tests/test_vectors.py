@@ -52,6 +52,7 @@ def test_each_side_gives_the_vectors_of_recommend(export):
     pairs = CATALOG[:3].assign(seen=HISTORIES)
     together = model.predict(pairs, outputs=["score", "user", "item"])
     assert np.stack(together["user"]) == pytest.approx(users, abs=1e-5)
+    assert together["score"].to_numpy() == pytest.approx((users * items[:3]).sum(1), abs=1e-5)
     assert together["score"].tolist() == model.predict(pairs)["score"].tolist()
     with pytest.raises(downpour.DataError, match=r"offer\.price"):
         model.predict(CATALOG[["item"]], outputs="item")
@@ -99,6 +100,11 @@ def test_the_server_needs_only_one_side(export, tmp_path):
         assert json.loads(call(addresses[-1], "/v2/models/vectors/drift"))["rows"] == 0
         one_user = {"seen": [HISTORIES[1]], "item": [1, 2], "offer.price": [0]}
         assert infer(["user", "score"], one_user) == pytest.approx(users[[1, 1]], abs=1e-5)
+        pairs = [offer | row for offer, row in zip(offers, rows, strict=False)]
+        assert predict("score", pairs) == pytest.approx((users[:2] * items).sum(1), abs=1e-5)
+        many_items = {"seen": [HISTORIES[1]], "item": [0, 1, 2, 3], "offer.price": [0]}
+        vectors_of = infer(["item"], many_items)
+        assert infer(["score"], many_items)[0] == pytest.approx(vectors_of @ users[1], abs=1e-5)
         with pytest.raises(urllib.error.HTTPError, match="400"):
             predict("score", rows)
 

@@ -46,6 +46,13 @@ pub struct Graph {
     /// The inputs of the schema on which no prediction depends.
     #[serde(default, skip_serializing_if = "UnusedInputs::is_empty")]
     pub unused: UnusedInputs,
+    /// The padded features whose keys fill the last positions, and not the first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub padded_at_start: Vec<String>,
+    /// Whether the prediction `score` is the dot product of `user` and `item` also if `user` skips
+    /// the unknown items of a history. Otherwise, it is the network's own result.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub scores_vectors: bool,
 }
 
 /// The results of a Python model's `forward` for synthetic weights, rows and arguments.

@@ -32,6 +32,8 @@ struct Lookup {
     features: Vec<usize>,
     combine: Combine,
     padding: Option<u64>,
+    /// Whether the rows fill the last of their slots.
+    pads_start: bool,
     /// The position in the input's row, in floats.
     start: usize,
 }
@@ -57,6 +59,8 @@ pub(crate) struct Feed {
     defaults: Vec<f32>,
     /// The features that are used without pooling, or that had one key per row in training.
     slots: Vec<Slots>,
+    /// For each feature, whether its padding comes before its keys.
+    pads_start: Vec<bool>,
 }
 
 /// The inputs of one run that have been computed so far. Each is computed once for all stages.
@@ -90,8 +94,10 @@ impl Feed {
         let features = schema.features().iter().enumerate();
         let single = features.filter(|(_, feature)| single_valued.contains(&feature.name));
         let slots = single.map(|(index, _)| (index, 1)).collect();
-        let features = feature_names(schema, graph).count();
-        let mut feed = Self { inputs: Vec::new(), features, defaults, slots };
+        let names = feature_names(schema, graph);
+        let pads_start = Vec::from_iter(names.map(|name| graph.padded_at_start.contains(name)));
+        let features = pads_start.len();
+        let mut feed = Self { inputs: Vec::new(), features, defaults, slots, pads_start };
         for Port { name, width, .. } in ports {
             let input = graph.inputs.iter().find(|input| input.name == *name);
             let plan = feed.plan(
@@ -181,7 +187,10 @@ impl Feed {
             let mut add = |features: Vec<usize>, combine, rows: usize| {
                 // The rows of an unused feature stay zeros.
                 if features.iter().copied().any(is_used) {
-                    lookups.push(Lookup { table, features, combine, padding: *padding, start });
+                    let pads_start =
+                        matches!(combine, Combine::Slots(_)) && self.pads_start[features[0]];
+                    let padding = *padding;
+                    lookups.push(Lookup { table, features, combine, padding, pads_start, start });
                 }
                 start += rows * tables[table].dim;
             };
@@ -346,9 +355,11 @@ impl Feed {
                 let mut out = Vec::with_capacity(count * width);
                 for (batch, row) in rows() {
                     for &(feature, length) in slots {
-                        let keys = batch.features[feature].row(row).iter().copied();
-                        let padded = keys.chain(std::iter::repeat(PADDING_KEY)).take(length);
-                        out.extend(padded.map(u64::cast_signed));
+                        let keys = batch.features[feature].row(row);
+                        let before = leading_padding(self.pads_start[feature], length, keys.len());
+                        let padding = || std::iter::repeat(PADDING_KEY);
+                        let padded = padding().take(before).chain(keys.iter().copied());
+                        out.extend(padded.chain(padding()).take(length).map(u64::cast_signed));
                     }
                 }
                 Values::Keys(out)
@@ -373,6 +384,11 @@ impl Feed {
         };
         inputs.map(|index| &self.inputs[index]).map(values).collect()
     }
+}
+
+/// Returns the number of empty slots before the first of `keys` keys.
+fn leading_padding(pads_start: bool, slots: usize, keys: usize) -> usize {
+    if pads_start { slots.saturating_sub(keys) } else { 0 }
 }
 
 /// Joins some columns of row-major matrices, each of which comes with its number of rows.
@@ -447,14 +463,16 @@ impl<'t> Scratch<'t> {
             for &feature in &lookup.features {
                 let keys = &batch.features[feature];
                 let range = keys.offsets[row] as usize..keys.offsets[row + 1] as usize;
-                let range = range.take(slots.map_or(usize::MAX, |slots| slots.0)).enumerate();
+                let length = slots.map_or(usize::MAX, |slots| slots.0);
+                let before = leading_padding(lookup.pads_start, length, range.len());
+                let range = range.take(length).enumerate();
                 for (slot, at) in range.filter(|entry| !lookup.is_padding(keys.keys[entry.1])) {
                     if let Some(&weight) = keys.weights.get(at).filter(|_| weighted) {
                         self.weights.resize(self.found.len(), 1.0);
                         self.weights.push(weight);
                     }
                     let target = match slots {
-                        Some((_, stride)) => sample * stride + slot * table.dim,
+                        Some((_, stride)) => sample * stride + (before + slot) * table.dim,
                         None => self.found.len() * table.dim,
                     };
                     let key = keys.keys[at];

@@ -260,7 +260,7 @@ impl Scorer {
         let together = encode_together(jobs)?;
         let mut encoded = Vec::from_iter(&together);
         encoded.extend(jobs.iter().filter_map(|job| job.encoded.as_ref()));
-        let ready = predictor.fetch(&encoded).await?;
+        let ready = predictor.fetch_scores(&encoded).await?;
         record_fetch();
         Ok(ready.run(Some(tally.lock().of(model)))?)
     }

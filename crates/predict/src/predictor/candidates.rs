@@ -103,10 +103,10 @@ impl Predictor {
     }
 
     /// Like [`Predictor::fetch`], for the `columns` of [`Predictor::run_for_user`].
-    ///
-    /// # Errors
-    /// See [`Predictor::run_for_user`].
-    pub async fn fetch_for_user(&self, columns: &[(Field, ArrayRef)]) -> Result<Ready<'_>> {
+    pub(super) async fn fetch_candidates(
+        &self,
+        columns: &[(Field, ArrayRef)],
+    ) -> Result<Ready<'_>> {
         let Some(candidates) = self.encode_for_user(columns)? else {
             return self.fetch_batches(Vec::new()).await;
         };

@@ -1,5 +1,5 @@
 //! Computes a retrieval model's vectors as recommendations do: each from the columns of its own
-//! side, and the user's without the unknown items of a history.
+//! side, and the user's without the unknown items of a history. Its `score` follows from them.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -42,25 +42,32 @@ impl Selection {
     }
 }
 
-/// The runs for one [`Selection`].
+/// The runs for rows whose histories have unknown items.
 pub(super) struct Selected<'a> {
     all: Ready<'a>,
-    /// The index of the output `user`, and the rows without unknown items, if they had any.
-    user: Option<(usize, Ready<'a>)>,
+    /// The rows without those items, if they had any. A single one stands for all rows.
+    known: Option<Ready<'a>>,
     is_counted: bool,
 }
 
 impl Selected<'_> {
     pub(super) fn run(self, tally: Option<&mut Tally>) -> Result<Predictions> {
-        let Self { all, user, is_counted } = self;
+        let Self { all, known, is_counted } = self;
+        let model = all.model;
         // This run comes first, because an error must leave the tally unchanged.
-        let vectors = match user {
-            Some((output, rows)) => Some((output, rows.run(None)?.values.swap_remove(output))),
-            None => None,
-        };
+        let known = known.map(|rows| rows.run(None)).transpose()?;
         let mut predictions = all.run(tally.filter(|_| is_counted))?;
-        if let Some((output, vectors)) = vectors {
-            predictions.values[output] = vectors;
+        if let Some((mut known, [user, item])) = known.zip(vector_outputs(model)) {
+            let copies = predictions.rows / known.rows.max(1);
+            let users = known.values.swap_remove(user).repeat(copies);
+            if let Some(score) = model.score_of_vectors() {
+                let width = model.outputs()[user].width.max(1);
+                let pairs = users.chunks(width).zip(predictions.values[item].chunks(width));
+                let scores =
+                    pairs.map(|(user, item)| user.iter().zip(item).map(|(u, i)| u * i).sum());
+                predictions.values[score] = scores.collect();
+            }
+            predictions.values[user] = users;
         }
         Ok(predictions)
     }
@@ -138,24 +145,77 @@ impl Predictor {
     }
 
     async fn fetch_selected(&self, selection: Selection, rows: Encoded) -> Result<Selected<'_>> {
-        // A second run keeps the tally and the scores the same with and without `user`.
-        let mut user = None;
-        if let Some(output) = selection.user
-            && let Some(known) = self.without_unknown_items(&rows).await?
-        {
-            user = Some((output, self.fetch_batches(vec![Cow::Owned(known)]).await?));
-        }
+        let has_score = !selection.is_one_sided() && self.score_of_vectors().is_some();
+        // A second run keeps the tally the same with and without `user`.
+        let known = match selection.user.is_some() || has_score {
+            true => self.fetch_known(&[&rows]).await?,
+            false => None,
+        };
         let all = self.fetch_batches(vec![Cow::Owned(rows)]).await?;
-        Ok(Selected { all, user, is_counted: true })
+        Ok(Selected { all, known, is_counted: true })
     }
 
-    /// Returns `rows` without the unknown items of their histories, or `None` if they have none.
-    async fn without_unknown_items(&self, rows: &Encoded) -> Result<Option<Encoded>> {
+    /// Returns the index of the output `score`, if it must follow `user` in skipping unknown items.
+    fn score_of_vectors(&self) -> Option<usize> {
+        if !self.shared.graph.scores_vectors || skippable_histories(self).is_none() {
+            return None;
+        }
+        self.outputs().iter().position(|output| output.name == "score")
+    }
+
+    /// Like [`Predictor::fetch`], but a retriever's `score` is the product of its vectors, as in
+    /// [`Predictor::run_for`].
+    ///
+    /// # Errors
+    /// See [`Predictor::fetch`].
+    pub async fn fetch_scores<'a>(&'a self, batches: &[&'a Encoded]) -> Result<Ready<'a>> {
+        let all = self.fetch(batches).await?;
+        match self.score_of_vectors() {
+            Some(_) => Box::pin(self.with_known_items(all, batches)).await,
+            None => Ok(all),
+        }
+    }
+
+    /// Like [`Predictor::fetch_scores`], for the `columns` of [`Predictor::run_for_user`].
+    ///
+    /// # Errors
+    /// See [`Predictor::run_for_user`].
+    pub async fn fetch_for_user(&self, columns: &[(Field, ArrayRef)]) -> Result<Ready<'_>> {
+        let all = self.fetch_candidates(columns).await?;
+        if self.score_of_vectors().is_none() || columns.iter().any(|(_, array)| array.is_empty()) {
+            return Ok(all);
+        }
+        let sides = &self.signature().sides;
+        let has_one_user = columns
+            .iter()
+            .all(|(field, array)| array.len() == 1 || sides.get(field.name()) == Some(&Side::Item));
+        let mut users = columns.to_vec();
+        if has_one_user {
+            users.iter_mut().for_each(|(_, array)| *array = array.slice(0, 1));
+        }
+        let users = self.encode_repeated(Selection::default(), &users)?;
+        Box::pin(self.with_known_items(all, &[&users])).await
+    }
+
+    async fn with_known_items<'a>(
+        &'a self,
+        all: Ready<'a>,
+        users: &[&Encoded],
+    ) -> Result<Ready<'a>> {
+        let known = self.fetch_known(users).await?;
+        let work = Work::Selected(Selected { all, known, is_counted: true }.into());
+        Ok(Ready { model: self, work, fetched: self.shared.feed.start() })
+    }
+
+    /// Fetches `batches` without the unknown items of their histories, unless they have none.
+    async fn fetch_known(&self, batches: &[&Encoded]) -> Result<Option<Ready<'_>>> {
         let Some((index, features)) = skippable_histories(self) else { return Ok(None) };
         let table = &self.tables[index];
-        let lookups = Vec::from_iter(
-            features.iter().map(|&feature| (index, rows.features[feature].keys.as_slice())),
-        );
+        let mut lookups = Vec::new();
+        for batch in batches {
+            let keys = features.iter().map(|&feature| batch.features[feature].keys.as_slice());
+            lookups.extend(keys.map(|keys| (index, keys)));
+        }
         let mut fetched = FetchedRows::default();
         self.fetch_rows(lookups.clone(), &mut fetched).await?;
         let is_known = |key: u64| match fetched.get(index, key, table.dim) {
@@ -165,11 +225,15 @@ impl Predictor {
         if lookups.iter().all(|(_, keys)| keys.iter().all(|&key| is_known(key))) {
             return Ok(None);
         }
-        let mut known = rows.clone();
-        for feature in features {
-            known.retain_keys(self.schema(), feature, is_known);
+        let mut known = Vec::new();
+        for &batch in batches {
+            let mut rows = batch.clone();
+            for &feature in &features {
+                rows.retain_keys(self.schema(), feature, is_known);
+            }
+            known.push(Cow::Owned(rows));
         }
-        Ok(Some(known))
+        self.fetch_batches(known).await.map(Some)
     }
 
     /// Like [`Predictor::fetch_for_user`], for `selection`. The rows of one side are not counted,
