@@ -734,6 +734,14 @@ impl Job {
         self.with_job(py, |job| job.model_record().outdate_network_check())
     }
 
+    fn doubt_network(&self, py: Python<'_>) -> PyResult<()> {
+        self.with_job(py, |job| job.model_record().doubt_network())
+    }
+
+    fn list_length(&self, py: Python<'_>, estimate: Option<f64>) -> PyResult<Option<f64>> {
+        self.with_job(py, move |job| job.model_record().list_length(estimate))
+    }
+
     fn begin_network_check(&self, py: Python<'_>) -> PyResult<()> {
         self.with_job(py, |job| job.model_record().begin_network_check())
     }

@@ -155,19 +155,28 @@ SALTED = {"key": [KEYS[0], KEYS[1] | {"salt": "other"}]}
     [
         (REVERSED, [], "in label `action`, `classes` was"),
         (REVERSED, ["user", "item"], None),
+        (REVERSED, ["!model/*bias"], None),
+        ({"label": [ACTION | {"classes": [*ACTION["classes"], "share"]}]}, [], None),
         (SALTED, [], "in feature `item`, `salt` was"),
         (SALTED, ["!item"], None),
         ({"key": KEYS[::-1]}, [], "the order of the features was `user`, `item`"),
         ({"cross": [{"columns": ["user", "item"]}]}, [], None),
     ],
 )
-def test_a_warm_start_warns_of_another_meaning(cluster, job, caplog, change, variables, words):
+def test_a_warm_start_refuses_another_meaning(cluster, job, change, variables, words):
     schema = {"dim": 2, "key": KEYS, "label": [ACTION]}
     rows = {"user": [1, 2, 3], "item": [4, 5, 6], "action": ACTION["classes"]}
     job.fit(downpour.models.DeepFM(schema, hidden=[4]), rows, epochs=1)
     options = {"warm_start": f"job:{job.name}", "warm_start_variables": variables}
-    with cluster.job(f"{job.name}-warm", shards=2, **options) as warm:
-        warm.fit(downpour.models.DeepFM(schema | change, hidden=[4]), rows, epochs=1)
-    cluster.delete_job(warm.name)
-    warnings = [text for text in caplog.messages if "the schema has changed" in text]
-    assert [words in text for text in warnings] == ([True] if words else [])
+    name = f"{job.name}-warm"
+    # The second worker has not copied anything itself.
+    for worker in (0, 1) if words else ():
+        with cluster.job(name, shards=2, worker=worker, **options) as warm:
+            with pytest.raises(downpour.UsageError, match=f"schema has changed: .*{words}"):
+                warm.fit(downpour.models.DeepFM(schema | change, hidden=[4]), rows, epochs=1)
+            assert warm.progress == 0
+    with cluster.job(name, shards=2, **options) as warm:
+        sound = schema if words else schema | change
+        warm.fit(downpour.models.DeepFM(sound, hidden=[4]), rows, epochs=1)
+        assert warm.progress == 3
+    cluster.delete_job(name)

@@ -99,13 +99,19 @@ impl Cluster {
     /// See [`State::capture`].
     pub(super) fn capture(&self, job: &Job, open: &mut v1::OpenCheckpoint) {
         let initialized = job.dense.iter().filter(|(_, dense)| dense.initialized);
-        let property = |(key, value): (&String, &String)| v1::Property {
-            key: key.clone(),
-            value: value.clone(),
+        let is_unanswered = job.view.requests.network_check == NetworkCheck::Requested;
+        let saved = |(key, value): (&String, &String)| {
+            let value = match (key.as_str(), value.as_str()) {
+                (NetworkCheck::PROPERTY, _) => None,
+                (NetworkCheck::STALE_PROPERTY, NetworkCheck::CHANGED) => {
+                    is_unanswered.then_some(NetworkCheck::UNCHECKED)
+                }
+                (_, value) => Some(value),
+            };
+            value.map(|value| v1::Property { key: key.clone(), value: value.into() })
         };
         open.initialized = initialized.map(|(variable, _)| variable.0).collect();
-        let saved = job.properties.iter().filter(|(key, _)| *key != NetworkCheck::PROPERTY);
-        open.properties = saved.map(property).collect();
+        open.properties = job.properties.iter().filter_map(saved).collect();
         open.consistency = (job.view.consistency != Consistency::default())
             .then(|| v1::Consistency::from(&job.view.consistency));
         open.claims = claim_records(&job.claims.without_claimants());

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_core::cluster::attachment::AttachmentName;
+use downpour_core::cluster::checkpoint::NetworkCheck;
 use downpour_core::id::{Lsn, ShardId, VariableId};
 use downpour_core::model::spec::{JobSpec, Variable, check_range};
 use downpour_core::protocol::claims::{Claim, Claims, Work};
@@ -204,12 +205,20 @@ impl Manifest {
             && self.claims.unfinished_imports().next().is_none()
     }
 
+    /// Returns true if the Python model had changed, and no worker has compared it with the stored
+    /// network before this checkpoint. That network may compute something else.
+    #[must_use]
+    pub fn has_unchecked_network(&self) -> bool {
+        self.properties.contains_key(NetworkCheck::STALE_PROPERTY)
+    }
+
     /// Returns true if a model server needs nothing but this checkpoint: it is whole, and has a
     /// stored or a built-in network.
     #[must_use]
     pub fn can_score(&self) -> bool {
         let stored = self.properties.get(GRAPH_PROPERTY);
-        let is_stored = stored.is_some_and(|name| AttachmentName::parse(name).is_some());
+        let is_stored = stored.is_some_and(|name| AttachmentName::parse(name).is_some())
+            && !self.has_unchecked_network();
         // Only the description of a built-in network has options.
         let is_built_in = |description: &String| {
             let parsed = serde_json::from_str::<serde_json::Value>(description);

@@ -22,8 +22,6 @@ const MAY_CHANGE_IN_LABEL: [&str; 4] =
 const INPUTS: [&str; 7] = ["dim", "key", "bucket", "cross", "number", "label", "parallel"];
 /// The settings of a feature that determine its keys.
 const KEY_SETTINGS: [&str; 4] = ["raw", "salt", "boundaries", "columns"];
-/// The settings that change what a dense weight means, and not its shape.
-const MEANING_SETTINGS: [&str; 2] = ["classes", "unit"];
 
 impl ModelSpec {
     /// Lists how `given` differs from this model, such as "feature `site` is new". Inputs are
@@ -193,16 +191,26 @@ impl Resolved {
     }
 
     /// Lists the changes in `new` that the shapes of dense weights do not show: another order of
-    /// the inputs that both have, other classes, and another unit of time.
+    /// the inputs that both have, other classes, and another unit of time. Another number of
+    /// classes does show, unless weights are copied where their shapes `overlap`.
     #[must_use]
-    pub fn changed_meanings(&self, new: &Self) -> Vec<String> {
+    pub fn changed_meanings(&self, new: &Self, overlap: bool) -> Vec<String> {
+        fn classes(input: &Input) -> &[Value] {
+            input.settings["classes"].as_array().map_or(&[], Vec::as_slice)
+        }
         let [old, new] = [(self, new), (new, self)].map(|(own, other)| {
-            let is_shared =
-                |input: &&Input| other.inputs(input.kind).any(|found| found.name == input.name);
-            let inputs = own.inputs.iter().filter(is_shared).map(|input| {
-                let settings = MEANING_SETTINGS.map(|key| (key, &input.settings[key]));
-                let settings = json!(BTreeMap::from(settings));
-                Input { kind: input.kind, name: input.name.clone(), settings }
+            let inputs = own.inputs.iter().filter_map(|input| {
+                let twin = other.inputs(input.kind).find(|found| found.name == input.name)?;
+                let (own, twin) = (classes(input), classes(twin));
+                let keeps_classes = match overlap {
+                    true => own.starts_with(twin) || twin.starts_with(own),
+                    false => own.len() != twin.len(),
+                };
+                let mut settings = json!({"unit": input.settings["unit"]});
+                if !keeps_classes {
+                    settings["classes"] = input.settings["classes"].clone();
+                }
+                Some(Input { kind: input.kind, name: input.name.clone(), settings })
             });
             Self { inputs: inputs.collect(), ..Self::default() }
         });

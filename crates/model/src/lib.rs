@@ -6,6 +6,7 @@
 //! - [`properties`] declares the facts that a job stores beside its variables, each with a type.
 //! - [`training_data`] is what a job records about its data.
 //! - [`claims`] tells whether a warm start or an import has left a model incomplete.
+//! - [`inherited`] compares a schema with that of the variables which a warm start has copied.
 //! - [`export`] reads exports, for both scoring and warm starts.
 //! - [`compare`] words the differences between two models.
 
@@ -16,6 +17,7 @@ pub mod compare;
 pub mod describe;
 pub mod export;
 pub mod graph;
+pub mod inherited;
 pub mod properties;
 pub mod signature;
 mod spec;

@@ -27,6 +27,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::graph::Graph;
+use crate::inherited::InheritedMeaning;
 use crate::training_data::{FileIds, InheritedRuns, TrainingData};
 use crate::{Error, ModelSpec, Result};
 
@@ -86,6 +87,12 @@ pub static BEST_VALIDATION: Property<String> = Property::plain(BEST_PROPERTY);
 pub static DENSE_HOLDER: Property<u64> = Property::plain(DENSE_HOLDER_PROPERTY);
 /// Whether [`GRAPH`] must be compared with the workers' model. See [`NetworkCheck::PROPERTY`].
 pub static NETWORK_CHECK: Property<String> = Property::plain(NetworkCheck::PROPERTY);
+/// Whether [`GRAPH`] may be stale. See [`NetworkCheck::STALE_PROPERTY`].
+pub static NETWORK_STALE: Property<String> = Property::plain(NetworkCheck::STALE_PROPERTY);
+/// What the variables meant that a warm start has copied before the job had a schema.
+pub static INHERITED_MEANING: Property<InheritedMeaning> = Property::json("inherited-meaning");
+/// The mean number of rows of a list, by which all workers scale the losses that compare them.
+pub static LIST_LENGTH: Property<f64> = Property::plain("list-length");
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Property<u64> = Property::plain("last-import");
 

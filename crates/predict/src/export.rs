@@ -204,6 +204,7 @@ async fn write_to(
     if options.weights_only {
         options.graph = None;
     } else if options.graph.is_none() {
+        require_checked_network(&manifest)?;
         let problem = format!("{NO_NETWORK}. To export without it, pass {}", Setting::WeightsOnly);
         let absent = || Error::model(format!("checkpoint {}", manifest.checkpoint), problem);
         let graph = stored_graph(repository, &manifest).await?.ok_or_else(absent)?;
@@ -314,6 +315,17 @@ fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableIn
         plan.tables.push(planned);
     }
     tables
+}
+
+/// Fails if the network that the job stored may compute something else than the model did.
+pub(crate) fn require_checked_network(manifest: &Manifest) -> Result<()> {
+    if !manifest.has_unchecked_network() {
+        return Ok(());
+    }
+    let problem = "the model's Python attributes had changed, and no worker was training that \
+        could convert its network again; use an earlier checkpoint, or call job.save or job.export \
+        in the training program";
+    Err(Error::model(format!("checkpoint {}", manifest.checkpoint), problem))
 }
 
 /// Returns the dense network that the job stored, or that of its built-in model.

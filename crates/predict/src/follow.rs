@@ -256,7 +256,9 @@ impl Follower {
             if self.has(&name) {
                 break;
             }
-            if self.refused.contains(&name) {
+            if self.refused.contains(&name)
+                || manifest.as_ref().is_ok_and(Manifest::has_unchecked_network)
+            {
                 continue;
             }
             let manifest = manifest.map_err(Error::from);
@@ -328,6 +330,7 @@ impl Follower {
         target: Manifest,
     ) -> Result<Arc<Predictor>> {
         require_finished(&format!("checkpoint {}", target.checkpoint), &target.claims)?;
+        export::require_checked_network(&target)?;
         let mut model = match (&self.current, self.increments(repository, &target).await?) {
             _ if self.is_damaged() => Box::pin(self.export(repository, &target)).await?,
             (Some(current), Some(steps)) => self.apply(repository, current, &steps).await?,

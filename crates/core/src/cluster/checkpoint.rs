@@ -142,6 +142,16 @@ impl NetworkCheck {
     pub const OUTDATED: &str = "outdated";
     /// The property's text for [`Self::Requested`].
     pub const REQUESTED: &str = "requested";
+
+    /// The key of the job property that says that the stored network may be stale. The end of a
+    /// check removes it.
+    pub const STALE_PROPERTY: &str = "network-stale";
+    /// That property's text once a worker's model has changed since the last check. No checkpoint
+    /// has this text.
+    pub const CHANGED: &str = "changed";
+    /// That property's text in a checkpoint whose request for a check went unanswered after such a
+    /// change, and in a job that was restored from it.
+    pub const UNCHECKED: &str = "unchecked";
 }
 
 /// The state of a checkpoint's barrier (docs/internals/protocol.md 8.8).

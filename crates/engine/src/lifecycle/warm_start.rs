@@ -5,7 +5,6 @@
 //! meantime. Checkpoints contain the claim, so a restored job is not started again.
 
 mod copier;
-mod late_check;
 mod overlap;
 mod plan;
 mod positions;
@@ -26,7 +25,6 @@ use crate::records::ModelRecord;
 use crate::variables::Variables;
 use crate::{Error, Result};
 use copier::Copier;
-use late_check::LateCheck;
 use plan::Plan;
 use positions::Positions;
 
@@ -158,8 +156,6 @@ pub(crate) struct WarmStarter {
     options: Option<WarmStart>,
     /// Protects the checkpoint of the warm start until it is copied.
     pinned_source: Mutex<Option<SavedModel>>,
-    /// Set from this process's copy until the job has a schema.
-    late_check: Mutex<Option<LateCheck>>,
 }
 
 impl WarmStarter {
@@ -178,7 +174,7 @@ impl WarmStarter {
             options.is_done(&connection.job_name(), Some(&connection.status()?))?;
         }
         let pinned_source = Mutex::new(source);
-        Ok(Self { connection, options, pinned_source, late_check: Mutex::default() })
+        Ok(Self { connection, options, pinned_source })
     }
 
     /// Returns the source that this process has named.
@@ -189,7 +185,6 @@ impl WarmStarter {
     /// See [`Job::finish_warm_start`](crate::Job::finish_warm_start).
     pub(crate) fn finish(&self, variables: &Variables, model: &ModelRecord) -> Result<()> {
         let _protected = self.pinned_source.lock().take();
-        self.check_late(&model.model_in_use());
         let Some((definition, false)) = warm_start(&self.connection.claims()?)? else {
             return Ok(());
         };
@@ -210,16 +205,7 @@ impl WarmStarter {
             };
             copier.copy(part, report)
         })?;
-        let Some(copier) = opened else { return Ok(()) };
-        *self.late_check.lock() = copier.late_check();
-        copier.log()
-    }
-
-    fn check_late(&self, model: &ModelSpec) {
-        let check = self.late_check.lock().take_if(|_| model.schema.is_some());
-        if let Some(warning) = check.and_then(|check| check.warning(model)) {
-            tracing::warn!("{warning}");
-        }
+        opened.map_or(Ok(()), |copier| copier.log())
     }
 
     /// Returns true if the job has a warm start. A stop signal does not interrupt this.

@@ -8,7 +8,9 @@ use downpour_core::setting::Setting;
 use downpour_data::DataCheck;
 use downpour_features::Schema;
 use downpour_model::graph::Graph;
-use downpour_model::properties::{DESCRIPTION, GRAPH, NETWORK_CHECK, WITHDRAWN};
+use downpour_model::properties::{
+    DESCRIPTION, GRAPH, INHERITED_MEANING, LIST_LENGTH, NETWORK_CHECK, NETWORK_STALE, WITHDRAWN,
+};
 use downpour_model::signature::Signature;
 use downpour_model::{ModelSpec, Network};
 use parking_lot::Mutex;
@@ -105,7 +107,32 @@ impl ModelRecord {
     /// # Errors
     /// Fails with [`Error::Usage`], which lists all [differences](ModelSpec::differences).
     pub fn check_model(&self, model: &ModelSpec) -> Result<()> {
-        self.compare_models(&self.model()?, model)
+        let stored = self.model()?;
+        self.compare_models(&stored, model)?;
+        self.check_inherited(&stored, model)
+    }
+
+    /// Fails if the job's first schema changes the meaning of what its warm start has copied.
+    fn check_inherited(&self, stored: &ModelSpec, given: &ModelSpec) -> Result<()> {
+        if stored.schema.is_some() || given.schema.is_none() {
+            return Ok(());
+        }
+        let inherited = self.properties().despite_stop().get(INHERITED_MEANING)?;
+        let Some(inherited) = inherited else { return Ok(()) };
+        let changes = inherited.changes(given);
+        if changes.is_empty() {
+            return Ok(());
+        }
+        Err(Error::usage(format!(
+            "{} has copied variables from {} by their names and shapes, but the schema has \
+             changed: {}. Use the source's settings, or start again with {}, and in {} exclude the \
+             variables that now mean something else, or name those to take",
+            self.subject,
+            inherited.source,
+            changes.join("; "),
+            Setting::Fresh,
+            Setting::WarmStartVariables
+        )))
     }
 
     /// Checks `model` like [`Self::check_model`] and stores it, in one atomic step.
@@ -123,6 +150,7 @@ impl ModelRecord {
         if merged(cached.clone())? == cached {
             return Ok(());
         }
+        self.check_inherited(&cached, model)?;
         self.update(self.properties(), |stored| {
             let new = merged(stored.take().unwrap_or_default())?;
             if new.schema.is_none() {
@@ -202,11 +230,26 @@ impl ModelRecord {
     pub fn outdate_network_check(&self) -> Result<()> {
         let own = self.checker();
         self.change_network_check(|text| {
-            // This worker may have left a check by an exception.
-            if text.as_ref().is_none_or(|text| *text == own) {
-                *text = Some(NetworkCheck::OUTDATED.into());
+            match text {
+                None => *text = Some(NetworkCheck::OUTDATED.into()),
+                // This worker has claimed a check or left one by an exception, so it is unanswered.
+                Some(text) if *text == own => *text = NetworkCheck::REQUESTED.into(),
+                Some(_) => {}
             }
         })
+    }
+
+    /// Records that this worker's model has changed since its last check. Until the next one ends,
+    /// a checkpoint that asks for a check in vain is neither served nor exported.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn doubt_network(&self) -> Result<()> {
+        let changed = self.properties().despite_stop().update(NETWORK_STALE, |text| {
+            text.get_or_insert_with(|| NetworkCheck::CHANGED.into());
+            Ok(())
+        });
+        changed.map(drop)
     }
 
     /// Makes checkpoints wait for [`Self::end_network_check`].
@@ -222,6 +265,10 @@ impl ModelRecord {
     /// # Errors
     /// Fails if the coordinators are unreachable.
     pub fn end_network_check(&self) -> Result<()> {
+        self.properties().despite_stop().update(NETWORK_STALE, |text| {
+            *text = None;
+            Ok(())
+        })?;
         let own = self.checker();
         self.change_network_check(|text| {
             text.take_if(|text| *text == own);
@@ -238,6 +285,17 @@ impl ModelRecord {
             Ok(())
         });
         changed.map(drop)
+    }
+
+    /// Returns the job's mean number of rows per list. The first `estimate` of any worker sets it.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn list_length(&self, estimate: Option<f64>) -> Result<Option<f64>> {
+        self.properties().despite_stop().update(LIST_LENGTH, |length| {
+            *length = length.or(estimate);
+            Ok(())
+        })
     }
 
     /// Checks the schema of a training or evaluation loop.

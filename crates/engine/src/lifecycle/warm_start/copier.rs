@@ -9,10 +9,10 @@ use downpour_core::model::spec::{Shape, Variable, VariableSpec};
 use downpour_core::setting::Setting;
 use downpour_model::claims::PinnedSource;
 use downpour_model::export::{FrozenBy, InitInfo};
-use downpour_model::properties::OPTIMIZER_STATE;
+use downpour_model::inherited::InheritedMeaning;
+use downpour_model::properties::{INHERITED_MEANING, OPTIMIZER_STATE};
 
 use super::WarmStart;
-use super::late_check::LateCheck;
 use super::overlap::Mapping;
 use super::plan::Plan;
 use crate::connection::{Connection, ReportProgress};
@@ -32,7 +32,8 @@ pub(super) struct Copier<'a> {
     variables: &'a Variables,
     source: SavedModel,
     plan: Plan,
-    is_planned_without_schema: bool,
+    /// What remains to be checked once the job has a schema.
+    meaning: Option<InheritedMeaning>,
     parts: u32,
     parts_done: u32,
     /// What this worker has copied, by variable.
@@ -81,12 +82,14 @@ impl<'a> Copier<'a> {
         let plan = Plan::new(warm_start, &source, &model, &shapes.collect())?;
         tracing::info!("warm start from {}", source.name());
         let parts = pinned.map_or(1, |pinned| pinned.parts);
+        let is_unchecked = model.schema.is_none() && source.model().schema.is_some();
+        let meaning = is_unchecked.then(|| plan.meaning(warm_start, &source));
         let copier = Self {
             connection,
             variables,
             source,
             plan,
-            is_planned_without_schema: model.schema.is_none(),
+            meaning,
             parts,
             parts_done: 0,
             copied: BTreeMap::new(),
@@ -100,6 +103,9 @@ impl<'a> Copier<'a> {
         if part == 0 {
             super::positions::inherit(self.connection, &self.source)?;
             self.inherit_workers_state()?;
+            if let Some(meaning) = &self.meaning {
+                self.connection.properties().set(INHERITED_MEANING, Some(meaning))?;
+            }
         }
         let state = self.connection.session().state();
         let mut all = std::mem::take(&mut self.copied);
@@ -162,11 +168,6 @@ impl<'a> Copier<'a> {
         };
         tracing::info!("warm start: took the state of the workers' optimizers");
         self.variables.store_workers_state(content)
-    }
-
-    /// Returns what remains to be checked once the job has a schema.
-    pub(super) fn late_check(&self) -> Option<LateCheck> {
-        self.is_planned_without_schema.then(|| LateCheck::new(&self.source, &self.plan))
     }
 
     /// Logs what this worker has copied.

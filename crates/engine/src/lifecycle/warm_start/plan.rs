@@ -7,6 +7,7 @@ use downpour_core::setting::Setting;
 use downpour_model::Kind;
 use downpour_model::ModelSpec;
 use downpour_model::compare::{InputKind, Resolved};
+use downpour_model::inherited::InheritedMeaning;
 
 use super::WarmStart;
 use super::overlap::{Mapping, Model};
@@ -40,6 +41,27 @@ impl Plan {
         Self::between(warm_start, &old, &new).map_err(|problem| {
             Error::usage(format!("cannot warm-start from {}: {problem}", source.name()))
         })
+    }
+
+    /// Returns what the variables that are taken mean in `source`.
+    pub(super) fn meaning(&self, warm_start: &WarmStart, source: &SavedModel) -> InheritedMeaning {
+        let (tables, dense): (Vec<_>, Vec<_>) = source
+            .variables()
+            .iter()
+            .partition(|(_, saved)| matches!(saved.shape, VariableShape::Table(_)));
+        // Only the user knows which dense variables belong to which input or label.
+        let has_chosen = warm_start.variables.iter().any(|text| {
+            let bare = text.strip_prefix('!').unwrap_or(text);
+            dense.iter().any(|(name, _)| pattern::matches(bare, name))
+        });
+        let tables = tables.into_iter().map(|(name, _)| name.clone());
+        InheritedMeaning {
+            source: source.name().into(),
+            model: source.model().clone(),
+            tables: tables.filter(|name| self.taken.contains_key(name)).collect(),
+            has_dense: !has_chosen && dense.iter().any(|(name, _)| self.taken.contains_key(*name)),
+            overlap: warm_start.overlap,
+        }
     }
 
     fn between(
