@@ -135,7 +135,7 @@ def fit(
     # A model in training mode may have parts that the user has put into evaluation mode.
     if not module.training:
         module.train()
-    loss = loss or SchemaLoss(module, model, loader.schema, outputs, isinstance(data, Stream))
+    loss = loss or SchemaLoss(module, model, loader, outputs)
     with recorder.recording(), ExitStack() as cleanup:
         if compilation is not None:
             size = None if has_lists else lambda: loader.batch_size
@@ -328,10 +328,10 @@ class SchemaLoss:
         self,
         predict: Callable[[Batch], object],
         model: AttachedModel,
-        schema: Schema,
+        loader: Loader,
         outputs: Outputs,
-        is_stream: bool,
     ) -> None:
+        schema = loader.schema
         if not schema.labels:
             raise UsageError("the schema has no label to compute a loss from; pass `loss`")
         _outputs.check(outputs)
@@ -353,7 +353,8 @@ class SchemaLoss:
         self._model = model
         self._schema = schema
         self._outputs = outputs
-        self._is_stream = is_stream
+        self._is_stream = isinstance(loader.source, Stream)
+        self._lists = _list_losses.ListLosses(model, loader)
         #: What the result for each label is, from the first batch on.
         self._kinds: list[str] = []
 
@@ -410,7 +411,7 @@ class SchemaLoss:
         spec = self._schema.spec["label"][index]
         factor: float = spec.get("loss_weight", 1.0)
         if (objective := spec.get("objective")) in RANKING_OBJECTIVES:
-            return factor * _list_losses.of_batch(objective, batch, results, labels)
+            return factor * self._lists.of_batch(objective, batch, results, labels)
         labels = labels.nan_to_num()
         if self._kinds[index] == "values":
             return factor * F.mse_loss(results, labels, reduction="none")

@@ -554,6 +554,20 @@ def test_fit_ranks_as_well_as_plain_pytorch(job, tmp_path, caplog, objective):
     assert np.asarray(served) == pytest.approx(scores.numpy(), abs=1e-4)
 
 
+def test_a_list_weighs_the_same_in_every_batch(job):
+    """A batch with one long list and one with eight short lists pull in opposite directions."""
+    request = [0] * 16 + [1 + row // 2 for row in range(16)]
+    log = pd.DataFrame({"request": request, "item": 1, "match": [0.0, 1.0] * 16})
+    log["grade"] = (log.match == (log.request == 0)).astype(int)
+    model = Ranker()
+    rule = downpour.optim.SGD(lr=1e-3)
+    job.optimizer(model, sparse=rule, dense=rule)
+    job.fit(model, log, search_schema("listwise"), batch_size=16, shuffle=False)
+    job.refresh()
+    # Each list has a gradient of 0.5, and a batch has 4.5 lists on average.
+    assert model.slope.item() == pytest.approx(1e-3 * 0.5 * (1 - 8) / 4.5, rel=0.01)
+
+
 def test_a_ready_model_stops_on_the_ndcg_of_lists(job):
     schema = search_schema("listwise", weight="weight", dim=4)
     train = searches(300, 0).assign(weight=lambda log: log.request % 3)

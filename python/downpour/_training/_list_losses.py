@@ -1,14 +1,64 @@
 """The losses that compare the rows of a list (docs/reference/schema.md#ranking-objectives)."""
 
+from itertools import islice
+
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from downpour._training._loader import Loader
+from downpour._training._model import AttachedModel
 from downpour.data._batch import Batch
+from downpour.data._dataset import Dataset
+from downpour.data._source import Source
+
+#: The number of rows from which the mean length of a list is estimated.
+_SAMPLE_ROWS = 65_536
 
 
-def of_batch(objective: str, batch: Batch, scores: Tensor, labels: Tensor) -> Tensor:
-    """Returns `[batch]` losses whose mean over the labeled rows is the mean loss of the lists."""
+class ListLosses:
+    """Gives each list the same weight, however many others share its batch."""
+
+    def __init__(self, model: AttachedModel, loader: Loader) -> None:
+        self._model = model
+        self._loader = loader
+        #: The job's mean number of rows per list.
+        self._length: float | None = None
+
+    def of_batch(self, objective: str, batch: Batch, scores: Tensor, labels: Tensor) -> Tensor:
+        """Returns `[batch]` losses, whose mean over the labeled rows is the batch's loss.
+
+        That is the sum over its lists, divided by the number that so many rows have on average.
+        """
+        if self._length is None:
+            job = self._model.native
+            self._length = job.list_length(None) or job.list_length(self._estimate_length(batch))
+            assert self._length is not None
+        factor = _count(batch) * self._length / len(batch)
+        return factor * _mean_over_lists(objective, batch, scores, labels)
+
+    def _estimate_length(self, first: Batch) -> float:
+        rows, lists = len(first), _count(first)
+        source, schema = self._loader.source, self._loader.schema
+        if isinstance(source, Source):
+            batches = Dataset(
+                source.paths,
+                schema,
+                max(self._loader.batch_size, _SAMPLE_ROWS),
+                shard=False,
+                skip_malformed=1.0,
+            )
+            for sample in islice(batches, 1):
+                rows, lists = len(sample), _count(sample)
+        return rows / lists
+
+
+def _count(batch: Batch) -> int:
+    assert batch.groups is not None, "a schema with this objective has a group"
+    return len(batch.groups.unique_consecutive())
+
+
+def _mean_over_lists(objective: str, batch: Batch, scores: Tensor, labels: Tensor) -> Tensor:
     assert batch.groups is not None, "a schema with this objective has a group"
     is_labeled = ~labels.isnan()
     is_known = is_labeled
