@@ -754,6 +754,8 @@ class Job:
         *,
         predict: Callable[..., object] | None = None,
         outputs: Outputs = None,
+        hashed: Mapping[str, str | None] | None = None,
+        negative_sampling_rate: float | None = None,
         rows: Literal["f32", "fp16", "int8"] = "f32",
         unseen: Literal["initial", "zero"] = "initial",
         min_count: int = 0,
@@ -785,6 +787,9 @@ class Job:
                 has one of these for each prediction's name. Default: what the job's `signature`
                 says, which keeps this argument. What it lacks is inferred, or else the call fails
                 (docs/reference/python.md#signatures).
+            hashed: Without a schema, the table of `hash_ids` for each column of `example` that has
+                its keys, or `None` for raw ones. Default: inferred, or else the call fails.
+            negative_sampling_rate: Without a schema, the share of negatives that training has kept.
             rows: The precision of the exported embedding rows.
             unseen: Whether a key without a row gets its "initial" value, as in training, or zeros.
             min_count: Leaves out the rows of keys that occur less often in `data`, unless they are
@@ -831,7 +836,7 @@ class Job:
         if register is not None:
             # After a short training, the run that the version links to may not exist yet.
             self._native.run_id()
-        given = ExportArguments(example, predict, outputs)
+        given = ExportArguments(example, predict, outputs, hashed, negative_sampling_rate)
         destination = _check.path("path", path)
         return _export.export(self._worker, destination, given, options, self.refresh, self.save)
 

@@ -139,15 +139,14 @@ def test_probabilities_are_corrected_or_the_export_fails(run, tmp_path):
 
 
 @pytest.mark.full
-def test_the_rate_of_a_dataset_comes_with_its_batch(job, tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(downpour.Dataset, "has_sampled", False)
+def test_the_rate_of_a_dataset_comes_with_its_batch(job, tmp_path):
     model = Model()
     job.optimizer(model)
     [batch] = downpour.Dataset(traffic(500, 0), SCHEMA)
     job.export(tmp_path / "batch", batch)
     assert predictions(tmp_path / "batch") == pytest.approx(RATE / (1 + RATE), rel=0.05)
-    job.export(tmp_path / "tensor", (batch["user"],), predict=lambda user: model.user(user))
-    assert "does not correct" in caplog.text
+    with pytest.raises(ValueError, match=r"that of the schema is 0\.01"):
+        job.export(tmp_path / "other", batch, negative_sampling_rate=0.5)
 
 
 @pytest.mark.full

@@ -6,6 +6,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from types import SimpleNamespace
 
 import numpy as np
 import pandas as pd
@@ -14,10 +15,12 @@ import torch
 import torch.nn.functional as F
 from clusters import current, run_psctl, wait_until
 from ranks import Ranks, wrap
+from test_serve import call, serve
 from test_streams import Folder
 
 import downpour
 from downpour._export import _graph
+from downpour._training import _attributes
 from downpour.errors import UsageError
 
 SCHEMA = {"dim": 4, "key": [{"column": "item"}], "label": [{"column": "click"}]}
@@ -132,15 +135,62 @@ def test_a_save_waits_for_a_slow_worker(cluster, job, tmp_path, slow_part):
     assert saved_scores(job.name, location, saving.result()) == live_scores(model)
 
 
-def test_a_save_during_a_pause_warns(cluster, job, tmp_path, caplog):
+def test_a_save_in_a_pause_is_not_exported_after_a_change(cluster, job, tmp_path, caplog):
+    location = tmp_path / "checkpoints"
     model = Annealed()
     optimizer = still_optimizer(job, model)
     batch = example()
     job.export(tmp_path / "start", batch, outputs="logits")
     for _ in range(4):
         step(model, optimizer, batch)
-    operator_saves(cluster.address, job.name, tmp_path / "checkpoints")
-    wait_until(lambda: "while this worker paused" in caplog.text)
+    unchanged = operator_saves(cluster.address, job.name, location)
+    before = live_scores(model)
+    assert saved_scores(job.name, location, unchanged) == before
+
+    model.temperature = 1.0
+    changed = operator_saves(cluster.address, job.name, location)
+    flags = ["--from", location, "--checkpoint", changed, "--to", tmp_path / "stale"]
+    assert "attributes had changed" in run_psctl("export", job.name, *flags, check=False).stderr
+    wait_until(lambda: "neither served nor exported" in caplog.text)
+    with serve(tmp_path / "log", f"--follow={location}", f"--job={job.name}") as [address]:
+        assert json.loads(call(address, f"/v2/models/{job.name}"))["versions"] == [unchanged]
+    assert saved_scores(job.name, location, job.save(location)) == live_scores(model)
+
+
+MARGINS = {"click": 0.5}
+
+
+class Configured(Annealed):
+    def forward(self, batch):
+        return super().forward(batch) - MARGINS["click"]
+
+
+def test_a_snapshot_changes_with_settings_but_not_weights(monkeypatch):
+    scale = 1.0
+    model = Configured()
+    model.config = SimpleNamespace(gains=[1.0], mask=torch.ones(2))
+
+    def predict(batch):
+        return scale * model(batch)
+
+    snapshots = []
+
+    def has_changed():
+        snapshots.append(_attributes.snapshot(model, predict))
+        return snapshots[-1] not in snapshots[-2:-1]
+
+    has_changed()
+    model.eval()
+    model.top.weight.data += 1
+    assert not has_changed()
+    model.config.gains[0] = 2.0
+    assert has_changed()
+    model.config.mask *= 2
+    assert has_changed()
+    monkeypatch.setitem(MARGINS, "click", 0.1)
+    assert has_changed()
+    scale = 2.0
+    assert has_changed()
 
 
 def test_a_worker_without_the_predict_function_withholds(job, tmp_path, caplog):

@@ -4,7 +4,7 @@ import json
 import logging
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -83,6 +83,7 @@ def export(
 ) -> Exported:
     """Exports the model. `refresh` and `save` are the methods of `Job`."""
     session = worker.session
+    _check_arguments(given)
     destination = _check.location("path", path)
     directory = destination.directory()
     if directory and os.path.exists(directory) and not _native.is_free_for_export(directory):
@@ -167,8 +168,18 @@ class _Progress:
             self._bar.close()
 
 
+def _check_arguments(given: ExportArguments) -> None:
+    if given.hashed is not None and not isinstance(given.hashed, Mapping):
+        raise TypeError("hashed must be a dictionary from columns to their tables or to None")
+    for table in (given.hashed or {}).values():
+        if table is not None:
+            _check.instance("each table of hashed", table, str)
+    if _check.optional_fraction("negative_sampling_rate", given.negative_sampling_rate) == 0:
+        raise ValueError("negative_sampling_rate must be above 0")
+
+
 def _check_weights_only(given: ExportArguments, options: Options) -> None:
-    names = ("example", "predict", "outputs", "data", "register", "min_count")
+    names = (*given._fields, "data", "register", "min_count")
     values = (*given, options.data, options.register, options.min_count or None)
     for name, value in zip(names, values, strict=True):
         if value is not None:

@@ -3,14 +3,19 @@
 Each argument is a column of the same name (docs/reference/python.md#columns).
 """
 
-import logging
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, TypedDict
 
+import numpy as np
+from numpy.typing import NDArray
+
+from downpour import _native
+from downpour._export import _hashing
 from downpour.data._keys import Ids as IdsLike
-from downpour.data._keys import _array, _is_integer
+from downpour.data._keys import integer_keys, to_keys
+from downpour.errors import UsageError
 
 
 class Part(TypedDict, total=False):
@@ -53,13 +58,23 @@ class Input(NamedTuple):
     ids: Sequence[Ids | None] = ()
 
 
+class Derived(NamedTuple):
+    schema: dict[str, object]
+    #: The length of each feature that is neither padded nor cut.
+    complete: dict[str, int]
+    #: The features whose short lists are padded at the start.
+    padded_at_start: list[str]
+
+
 def derive_schema(
-    inputs: dict[str, Input], complete: set[str]
-) -> tuple[dict[str, object], dict[str, int]]:
+    inputs: dict[str, Input], complete: set[str], fills: Mapping[str, int], hashed: _hashing.Hashed
+) -> Derived:
     """Returns the schema, and makes the descriptions of `inputs` refer to its features.
 
-    The `complete` arguments are neither padded nor cut. The second result has the length of each
-    of their features.
+    Args:
+        complete: The arguments that are neither padded nor cut.
+        fills: The value with which the model pads each integer argument, if it is known.
+        hashed: The argument of `Job.export`.
     """
     lookups = [
         (part, ids)
@@ -81,11 +96,42 @@ def derive_schema(
     keys: dict[str, dict[str, str | int]] = {}
     first: dict[str, str] = {}
     required: dict[str, int] = {}
+    lists = {
+        name: source.value.long()
+        for name, source in arguments.items()
+        if not source.value.is_floating_point()
+    }
+    values = {name: integer_keys(value, name) for name, value in lists.items()}
+    values |= {ids.name: integer_keys(ids.value, ids.name) for _, ids in lookups}
+    for column in hashed.keys() - {columns[name] for name in values}:
+        of_ids = sorted(columns[name] for name in values)
+        raise ValueError(f"hashed names {column!r}, but the columns of IDs are {of_ids}")
+    matrices = {}
+    for part, ids in lookups:
+        if ids.length and values[ids.name] is None:
+            matrices[ids.name] = to_keys(ids.value, part["table"], ids.name)
+    matrices |= {name: keys for name, keys in values.items() if keys is not None}
+    at_start = _padded_at_start(
+        {
+            name: keys.reshape(-1, lengths[name])
+            for name, keys in matrices.items()
+            if lengths.get(name, 1) > 1 and name not in complete
+        },
+        fills,
+    )
+
+    def salt_of(name: str) -> str | None:
+        integers = values[name]
+        assert integers is not None
+        tables = {part["table"] for part, ids in lookups if ids.name == name}
+        given = integers[~_is_padding(integers, fills.get(name))]
+        return _hashing.salt_of(columns[name], given, sorted(tables), hashed)
 
     def feature(name: str, **key: str | int) -> str:
         key |= {"column": columns[name]}
         if lengths.get(name, 1) > 1 and name not in complete:
             key |= {"pool": "padded", "max_len": lengths[name]}
+            key |= {"keep": "last"} if name in at_start else {}
         chosen = columns[name]
         uses = 1
         while keys.setdefault(chosen, key) != key:
@@ -98,18 +144,11 @@ def derive_schema(
 
     for part, ids in lookups:
         weights = {"weights": columns[ids.weights]} if ids.weights else {}
-        is_raw = _is_raw(ids, columns[ids.name], part["padding"])
-        is_padded = is_raw and ids.length and ids.name not in complete
-        if is_padded and _is_padded_on_the_left(ids, part["padding"]):
-            logging.getLogger("downpour").warning(
-                "the example pads column %r at the start, but the export pads short lists at the "
-                "end; score lists of %d IDs that are padded as in training",
-                columns[ids.name],
-                ids.length,
-            )
-        part["features"] = [
-            feature(ids.name, table=part["table"], dim=ids.dim, raw=is_raw, **weights)
-        ]
+        settings: dict[str, str | int] = {"table": part["table"], "dim": ids.dim, "raw": False}
+        if values[ids.name] is not None:
+            salt = salt_of(ids.name)
+            settings |= {"raw": True} if salt is None else {"salt": salt}
+        part["features"] = [feature(ids.name, **settings, **weights)]
     numbers = []
     end = 0
     for name, (value, description, _) in arguments.items():
@@ -118,11 +157,18 @@ def derive_schema(
             numbers.append({"column": columns[name]} | ({"length": length} if length > 1 else {}))
             description |= {"kind": "numbers", "range": [end, end := end + length]}
         else:
+            if name not in first and salt_of(name) is not None:
+                raise UsageError(
+                    f"the export cannot hash column {columns[name]!r}, because the model computes "
+                    "with it before a lookup; pass the keys of each table as an argument of their "
+                    "own, unchanged to its module"
+                )
             # The feature of a schema must name a table, although no rows are read for this one.
             known = first.get(name) or feature(name, table="(none)", dim=1, raw=True)
             description |= {"kind": "keys", "features": [known]}
     features = [{"name": name, **key} for name, key in keys.items()]
-    return {"key": features, "number": numbers}, required
+    padded = [name for name, key in keys.items() if key.get("keep") == "last"]
+    return Derived({"key": features, "number": numbers}, required, padded)
 
 
 def _column_names(arguments: set[str]) -> dict[str, str]:
@@ -142,24 +188,20 @@ def _column_names(arguments: set[str]) -> dict[str, str]:
     }
 
 
-def _is_padded_on_the_left(ids: Ids, padding: int | None) -> bool:
-    rows = _array(ids.value, ids.name).reshape(-1, ids.length or 1).tolist()
-    return any(row[0] % 2**64 == padding != row[-1] % 2**64 for row in rows)
+def _is_padding(keys: NDArray[np.int64], fill: int | None) -> NDArray[np.bool_]:
+    return np.isin(keys, [_native.PADDING] if fill is None else [_native.PADDING, fill])
 
 
-def _is_raw(ids: Ids, column: str, padding: int | None) -> bool:
-    """Returns True for integers, which are keys as they are, and False for strings."""
-    array = _array(ids.value, ids.name)
-    items = array.ravel().tolist()
-    # Bags of different lengths are an array of lists.
-    items = [item for row in items for item in (row if isinstance(row, list | tuple) else [row])]
-    if array.dtype.kind in "iu" or (items and all(map(_is_integer, items))):
-        keys = [item % 2**64 for item in items if item % 2**64 != padding]
-        if keys and min(keys) >= 2**40 and max(keys) < 2**64 - 2**40 and max(keys) >= 2**63:
-            logging.getLogger("downpour").warning(
-                "the export uses the integers of column %r as keys without hashing them; if they "
-                "are from hash_ids or a Dataset, give the example strings or the Batch instead",
-                column,
-            )
-        return True
-    return False
+def _padded_at_start(lists: Mapping[str, NDArray[np.int64]], fills: Mapping[str, int]) -> set[str]:
+    """Returns the arguments that the example pads at the start. Each has shape `[batch, n]`."""
+    found = set()
+    for name, keys in lists.items():
+        is_padding = _is_padding(keys, fills.get(name))
+        first, last = is_padding[:, 0], is_padding[:, -1]
+        if (first & ~last).any() and not (last & ~first).any():
+            found.add(name)
+            # A list that runs along this one, such as a mask, may have any value as its padding.
+            for other, own in lists.items():
+                if own.shape == keys.shape and len(np.unique(own[is_padding])) == 1:
+                    found.add(other)
+    return found

@@ -5,7 +5,6 @@ docs/reference/export-format.md describes its fields.
 
 import base64
 import logging
-from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -21,8 +20,7 @@ from downpour._export._columns import Input, derive_schema
 from downpour._export._ids import IdGraph
 from downpour._export._modes import evaluating
 from downpour._export._values import are_close, probe
-from downpour._training._model import AttachedModel
-from downpour.data._signature import Outputs
+from downpour._training._model import AttachedModel, ExportArguments
 from downpour.errors import UsageError
 
 if TYPE_CHECKING:
@@ -37,9 +35,10 @@ _CHECK_ROWS = 3
 
 
 def build(
-    model: AttachedModel, example: object, predict: Callable[..., object] | None, outputs: Outputs
+    model: AttachedModel, arguments: ExportArguments
 ) -> tuple[dict[str, object], dict[str, str]]:
     """Returns the network, and for each of its predictions a sentence on how it is computed."""
+    example, predict, outputs, hashed, _ = arguments
     if predict is not None and not callable(predict):
         raise TypeError(f"predict must be a function, got {type(predict).__name__}")
     _outputs.check(outputs)
@@ -74,7 +73,7 @@ def build(
                 dense.diagnosis.calls("topk"),
             )
         session.warn_of_nested_tensors()
-        predictions, notes = _predictions.describe(reading, model, dense, results, outputs)
+        predictions, notes = _predictions.describe(reading, model, dense, results, arguments)
         check = session.check()
         response = _response.measure(model, copies, [model.first_call, *calls[:1]])
         unused = None
@@ -92,7 +91,11 @@ def build(
     }
     complete: dict[str, int] = {}
     if dense.derives_schema:
-        network["schema"], complete = derive_schema(inputs, ids.complete if ids else set())
+        unpadded = ids.complete if ids else set()
+        derived = derive_schema(inputs, unpadded, dense.fills, hashed or {})
+        network["schema"], complete, network["padded_at_start"] = derived
+    elif hashed:
+        raise ValueError("hashed applies only without a schema, which says what it hashes itself")
     elif dense.schema is not None and model.session.schema is None:
         network["schema"] = dense.schema.spec
     if ids:

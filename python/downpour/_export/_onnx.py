@@ -220,7 +220,7 @@ class Dense(torch.nn.Module):
         self.derives_schema = self.schema is None and not is_encoded
         self.inputs: dict[str, Input] = {}
         #: For integer inputs, the value that stands in for a missing one.
-        self._fills: dict[str, int] = {}
+        self.fills: dict[str, int] = {}
         #: The inputs that the model takes with the shape `[batch * length, ...]`.
         self._flattened: set[str] = set()
         self.computed: dict[str, Lookup] = {}
@@ -465,16 +465,16 @@ class Dense(torch.nn.Module):
         for name, (value, _, _) in self.inputs.items():
             if not self.derives_schema or value.is_floating_point():
                 continue
-            default = self._fills.get(name, 0)
-            candidates = [default] if name in self._fills else paddings
+            default = self.fills.get(name, 0)
+            candidates = [default] if name in self.fills else paddings
             missing = example | {name: torch.full_like(example[name], _native.PADDING)}
             for fill in candidates if self.computed and name not in self._flattened else ():
-                self._fills[name] = fill
+                self.fills[name] = fill
                 if (ids := self.try_ids(missing)) and is_padding(fill, value, self.computed, ids):
                     self.padded.add(name)
                     break
             else:
-                self._fills[name] = default
+                self.fills[name] = default
 
     def _part(
         self,
@@ -504,11 +504,11 @@ class Dense(torch.nn.Module):
         if not (self.derives_schema and all(origins)):
             return part, None
         if module.padding_key is not None:
-            self._fills[first] = module.padding_key
+            self.fills[first] = module.padding_key
         elif isinstance(module.padding_idx, int):
-            self._fills[first] = module.padding_idx
+            self.fills[first] = module.padding_idx
         elif getattr(args[0], "dtype", None) == torch.int64:
-            self._fills.setdefault(first, _native.PADDING)
+            self.fills.setdefault(first, _native.PADDING)
         return part, Ids(
             first,
             args[0],
@@ -539,7 +539,7 @@ class Dense(torch.nn.Module):
                 }
                 name = f"{origin}[{key}]"
                 weights = None if jagged.weights is None else f"{origin}[{key}_weights]"
-                ids = Ids(name, jagged.values, config.embedding_dim, name, weights, None)
+                ids = Ids(name, jagged.ids_of(key), config.embedding_dim, name, weights, None)
                 found.append((part, ids if origin and self.derives_schema else None))
         return found
 
@@ -597,8 +597,8 @@ class Dense(torch.nn.Module):
         computed = []
         given = {}
         for (name, source), tensor in zip(self.inputs.items(), tensors, strict=True):
-            if name in self._fills:
-                tensor = torch.where(tensor == _native.PADDING, self._fills[name], tensor)
+            if name in self.fills:
+                tensor = torch.where(tensor == _native.PADDING, self.fills[name], tensor)
             given[name] = tensor.to(source.value.dtype)
 
         def look_up(

@@ -9,10 +9,9 @@ from torch import Tensor
 from downpour._evaluation import _outputs
 from downpour._evaluation._outputs import Reading, Result
 from downpour._export._onnx import Dense
-from downpour._export._sampling import rate_to_correct
-from downpour._training._model import AttachedModel
-from downpour.data._schema import Schema
-from downpour.data._signature import Outputs
+from downpour._export._sampling import rates_to_correct
+from downpour._training._model import AttachedModel, ExportArguments
+from downpour.data._schema import Schema, sampling_rate
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")
@@ -35,9 +34,10 @@ def describe(
     model: AttachedModel,
     dense: Dense,
     tensors: Mapping[str, Tensor],
-    outputs: Outputs,
+    arguments: ExportArguments,
 ) -> tuple[dict[str, object], dict[str, str]]:
     """Returns the graph's `predictions` and `doubt` for its `tensors`, and a sentence on each."""
+    outputs = arguments.outputs
     schema = dense.schema
     batch = dense.batch
     named = {output.removeprefix("output."): tensor for output, tensor in tensors.items()}
@@ -50,8 +50,8 @@ def describe(
     kinds = fixed | dict(zip(names, reading.decide(results, batch), strict=True))
     if doubt := _check_kinds(reading, model, dense, results):
         _log.warning("%s", doubt)
-    of_labels = {result.name: kinds[result.name] if result.label else None for result in results}
-    rate = None if fixed else rate_to_correct(schema, batch, of_labels, outputs)
+    of_labels = {own.name: kinds[own.name] if own.label or not schema else None for own in results}
+    rates = {} if fixed else rates_to_correct(model, schema, batch, of_labels, arguments)
     reading.store()
     predictions = []
     notes = {}
@@ -69,13 +69,15 @@ def describe(
             if schema and width > 1 and width in schema.output_widths:
                 fix = "return the logits of classes under their label's name to apply the softmax"
             note += f", which predicts no label; {fix}"
-        if rate and label:
+        if rate := rates.get(name):
             prediction["negative_sampling_rate"] = rate
             note += f", corrected for a negative sampling rate of {rate}"
+        elif label and schema and sampling_rate(schema.spec):
+            note += ", without a correction for the negative sampling rate"
         _log.info("%r is %s", name, note)
         predictions.append(prediction)
         notes[name] = note
-    return {"predictions": predictions, "doubt": doubt}, notes
+    return {"predictions": predictions, "doubt": doubt, "scores_vectors": bool(fixed)}, notes
 
 
 def _check_kinds(
@@ -95,6 +97,9 @@ def _check_kinds(
         if not is_untrained:
             raise UsageError(message)
         return f"{message}. Ignore this if the model has hardly trained"
+    is_mature = model.native.trained_steps() >= _outputs.YOUNG_STEPS
+    if is_mature and (message := reading.contradiction(results, batch, of_signature=True)):
+        raise UsageError(message)
     return reading.doubt(results, None if is_untrained else batch)
 
 

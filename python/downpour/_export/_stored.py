@@ -28,24 +28,22 @@ def has_example(model: AttachedModel | None) -> bool:
 def _completed(model: AttachedModel, given: ExportArguments) -> ExportArguments:
     """Fills in the arguments of the last export, or else a batch of the last training loader."""
     earlier = model.exported or ExportArguments()
-    example, predict, outputs = given
-    if example is None:
-        example = earlier.example
-        predict = earlier.predict if predict is None else predict
-        outputs = earlier.outputs if outputs is None else outputs
-    if example is None:
-        if model.batch is None:
-            raise UsageError("`example` is required, because no loader has trained this model")
-        example = model.as_input(model.batch)
-    return ExportArguments(example, predict, outputs)
+    if given.example is None:
+        pairs = zip(given, earlier, strict=True)
+        given = ExportArguments._make(old if new is None else new for new, old in pairs)
+    if given.example is not None:
+        return given
+    if model.batch is None:
+        raise UsageError("`example` is required, because no loader has trained this model")
+    return given._replace(example=model.as_input(model.batch))
 
 
 def convert(model: AttachedModel, given: ExportArguments) -> tuple[str, dict[str, str]]:
     """Returns the model's network as JSON, and a sentence on each of its predictions."""
-    example, predict, outputs = arguments = _completed(model, given)
+    arguments = _completed(model, given)
     try:
         with model.running_alone(), model.network.suspended():
-            network, notes = _graph.build(model, example, predict, outputs)
+            network, notes = _graph.build(model, arguments)
     except Exception as error:
         if given.has_any or model.exported or isinstance(error, (DownpourError, ImportError)):
             raise
@@ -54,7 +52,9 @@ def convert(model: AttachedModel, given: ExportArguments) -> tuple[str, dict[str
         ) from error
     if given.has_any:
         model.exported = arguments
-    automatic = isinstance(example, Batch) and predict is None and outputs is None
+    automatic = (
+        isinstance(arguments.example, Batch) and not arguments._replace(example=None).has_any
+    )
     return json.dumps(network | {"automatic": automatic}), notes
 
 

@@ -16,7 +16,7 @@ from downpour import _native
 from downpour._base import _check, _gpu, _torch_private
 from downpour._base._device import floats
 from downpour._base._environment import group_size
-from downpour._training import _wrappers
+from downpour._training import _attributes, _wrappers
 from downpour._training._group_owner import GroupOwner
 from downpour._training._guard import checking_optimizers
 from downpour._training._item_set import SharedItems
@@ -32,6 +32,7 @@ from downpour._training._whole_tables import WholeTables
 from downpour._training._writes import Layers
 from downpour.data import _signature
 from downpour.data._batch import Batch
+from downpour.data._sampled import SampledReads
 from downpour.data._signature import Outputs
 from downpour.errors import UsageError
 from downpour.nn import Embedding, ItemSet, NumberEncoder, _stamp
@@ -59,6 +60,8 @@ class ExportArguments(NamedTuple):
     example: object = None
     predict: Callable[..., object] | None = None
     outputs: Outputs = None
+    hashed: Mapping[str, str | None] | None = None
+    negative_sampling_rate: float | None = None
 
     @property
     def has_any(self) -> bool:
@@ -109,6 +112,7 @@ class AttachedModel:
         self.loader_device: torch.device | None = None
         #: The arguments of the last export that had any.
         self.exported: ExportArguments | None = None
+        self.sampled_reads = SampledReads()
         #: The arguments of the first forward pass in training mode.
         self.first_call: tuple[object, ...] | None = None
         self.embeddings = [
@@ -156,7 +160,9 @@ class AttachedModel:
             self.session, self.mirror, layers, self.embeddings, self.tables, self.items
         )
         verify = partial(verify_network, self)
-        self.network = NetworkChecks(session, self.step, verify, is_sharded=bool(sharded))
+        self.network = NetworkChecks(
+            session, self.step, verify, self._attributes, is_sharded=bool(sharded)
+        )
         if not self.tables and not self.mirror.parameters:
             raise ValueError("model has no downpour.nn module and no dense weights to share")
 
@@ -428,8 +434,12 @@ class AttachedModel:
         hooks.enter_context(root.register_load_state_dict_pre_hook(_before_load))
         hooks.enter_context(root.register_load_state_dict_post_hook(_after_load))
 
+    def _attributes(self) -> object:
+        return _attributes.snapshot(self.module, self.exported and self.exported.predict)
+
     def remove_hooks(self) -> None:
         if self._hooks is not None:
+            self.sampled_reads.end()
             self._hooks.close()
             self._hooks = None
 

@@ -29,6 +29,8 @@ _LOOKS_BEFORE_CLAIM = 4
 _LOOKS_UNTIL_MISSED = 10
 #: A step that has just ended has this long to answer a claimed request.
 _STEP_END_S = 1.0
+#: How often that thread compares the model's attributes, so that a change outlasts a kill.
+_COMPARISON_INTERVAL_S = 2.0
 
 
 class NetworkChecks:
@@ -36,6 +38,7 @@ class NetworkChecks:
 
     Args:
         verify: Compares the two, and replaces or withdraws a network that differs.
+        attributes: Returns the model's Python values. Any thread may call it.
         is_sharded: Whether the model can run alone only at the moments that its group chooses.
 
     Attributes:
@@ -44,16 +47,26 @@ class NetworkChecks:
     """
 
     def __init__(
-        self, session: Session, step: Step, verify: Callable[[], None], is_sharded: bool
+        self,
+        session: Session,
+        step: Step,
+        verify: Callable[[], None],
+        attributes: Callable[[], object],
+        is_sharded: bool,
     ) -> None:
         self._session = session
         self._step = step
         self._verify = verify
+        self._attributes = attributes
         self._is_sharded = is_sharded
         self.stored_name: str | None = None
         self.may_convert = False
         #: The number of steps before the last check.
         self._checked_steps: int | None = None
+        self._checked_attributes: object = None
+        #: Whether the job has been told that the attributes have changed since then.
+        self._has_changed = False
+        self._compared_at = 0.0
         #: Whether the job has been told of the steps since then.
         self._is_announced = False
         self._requested_at: float | None = None
@@ -120,27 +133,41 @@ class NetworkChecks:
             if self._is_claimed and self._step.is_in_progress:
                 self._busy_until = max(self._busy_until, now + _STEP_END_S)
             is_checked = self._checked_steps == self._step.pushes
+            if not is_checked:
+                self._report_change(now)
             if not is_busy or is_checked:
                 is_missed = self._is_claimed or self._looks_at_request >= _LOOKS_UNTIL_MISSED
                 if is_missed and not is_checked:
-                    self.warn_once(
-                        f"job {self._session.name!r} saved a checkpoint while this worker paused "
-                        "between steps, so its network was not compared with the model; if the "
-                        "model's Python attributes have changed, call job.save for a current one"
-                    )
+                    self._warn_of_missed_check("paused between steps")
                 if self._is_claimed:
                     native.outdate_network_check()
                     self._is_claimed = False
             elif self._looks_at_request >= _LOOKS_BEFORE_CLAIM:
                 if self._is_claimed:
-                    self.warn_once(
-                        f"a checkpoint of job {self._session.name!r} could not wait for the end of "
-                        "this worker's step, so its network was not compared with the model"
-                    )
+                    self._warn_of_missed_check("was in a long step")
                 self._is_claimed = True
                 self._looks_at_request = 0
                 native.begin_network_check()
         return True
+
+    def _report_change(self, now: float) -> None:
+        """Keeps a checkpoint that gets no check from being served, if the model has changed."""
+        # The check of another worker ends the report, so each request gets a new one.
+        is_requested = self._looks_at_request == 1
+        is_due = not self._has_changed and now - self._compared_at >= _COMPARISON_INTERVAL_S
+        if is_requested or is_due:
+            self._compared_at = now
+            if self._has_changed or self._attributes() != self._checked_attributes:
+                self._session.native.doubt_network()
+                self._has_changed = True
+
+    def _warn_of_missed_check(self, activity: str) -> None:
+        if self._has_changed:
+            self.warn_once(
+                f"job {self._session.name!r} saved a checkpoint while this worker {activity}, and "
+                "the model's Python attributes had changed, so it is neither served nor exported; "
+                "call job.save before a pause, or keep such numbers in buffers"
+            )
 
     def is_due(self) -> bool:
         """Returns whether the model has never been checked, or a checkpoint waits for that."""
@@ -180,6 +207,9 @@ class NetworkChecks:
             with self.suspended():
                 yield
             self._checked_steps = self._step.pushes
+            self._checked_attributes = self._attributes()
+            self._has_changed = False
+            self._compared_at = time.monotonic()
             self._requested_at = None
             native.end_network_check()
 

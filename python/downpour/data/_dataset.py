@@ -9,6 +9,7 @@ import torch.utils.data
 from downpour import _native
 from downpour._base import _check
 from downpour._base._environment import worker_count, worker_index
+from downpour.data import _sampled
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema, SchemaSource, sampling_rate
 from downpour.data._source import Data
@@ -52,9 +53,6 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         [3, 1]
     """
 
-    #: Whether this process has read sampled negatives, which no job knows of.
-    has_sampled = False
-
     def __init__(
         self,
         data: Data,
@@ -68,7 +66,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
     ) -> None:
         self.schema = Schema(schema)
         self._source = self.schema.open(data)
-        Dataset.has_sampled |= sampling_rate(self.schema.spec) is not None
+        _sampled.note_read(sampling_rate(self.schema.spec))
         self._batch_size = _check.integer("batch_size", batch_size, 1)
         self._shuffle = bool(shuffle)
         share = 0.01 * skip_malformed if isinstance(skip_malformed, bool) else skip_malformed
@@ -95,6 +93,7 @@ class Dataset(torch.utils.data.IterableDataset[Batch]):
         self._epoch = _check.integer("epoch", epoch)
 
     def __iter__(self) -> Iterator[Batch]:
+        _sampled.note_read(sampling_rate(self.schema.spec))
         index, count = self._share
         if child := torch.utils.data.get_worker_info():
             index = index + count * child.id

@@ -21,6 +21,9 @@ Ids = ArrayLike | Sequence[object]
 
 _EXPECTED = "integers or strings"
 
+#: The tables for which this process has called `hash_ids`. An export must hash their IDs too.
+HASHED_TABLES: set[str] = set()
+
 
 def _encode(item: object, argument: str) -> bytes:
     if not (item is None or isinstance(item, str | bytes)):
@@ -107,6 +110,17 @@ def to_keys(ids: Ids, table: str, argument: str) -> Keys:
     return unsigned.view(np.int64).reshape(array.shape)
 
 
+def integer_keys(ids: Ids, argument: str) -> Keys | None:
+    """Returns the flat keys of IDs that are integers, or `None` if they are strings."""
+    array = _array(ids, argument)
+    if array.dtype.kind in "iu":
+        return to_keys(array, "", argument).ravel()
+    # Bags of different lengths are an array of lists.
+    rows = array.ravel().tolist()
+    items = [item for row in rows for item in (row if isinstance(row, list | tuple) else [row])]
+    return to_keys(items, "", argument) if items and all(map(_is_integer, items)) else None
+
+
 def is_transposed(keys: Keys) -> bool:
     """Returns True for a matrix such as `Batch.ids()`, which is stored column by column."""
     return keys.ndim == 2 and keys.flags.f_contiguous
@@ -143,6 +157,7 @@ def hash_ids(table: str, ids: Ids, *, encoding: int | None = None) -> torch.Tens
     values = array.ravel() if array.dtype.kind in "fM" else array.ravel().tolist()
     items = list(map(str if array.dtype.kind in "iu" else _as_text, values))
     keys = torch.from_numpy(_hash(table, items, "ids").reshape(array.shape))
+    HASHED_TABLES.add(table)
     return keys.to(ids.device) if isinstance(ids, torch.Tensor) else keys
 
 

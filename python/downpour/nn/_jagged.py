@@ -178,6 +178,11 @@ class Jagged:
     def _spans(self, names: Sequence[str]) -> list[slice]:
         return [slice(*self._starts[at : at + 2]) for at in map(self._position, names)]
 
+    def ids_of(self, name: str) -> Ids:
+        """Returns the IDs of one feature. Strings are not hashed."""
+        ids: Ids = self._ids[self._spans([name])[0]]
+        return ids
+
     def keys(self, table: str, names: Sequence[str]) -> Keys:
         """Returns the keys of these features, one feature after the other."""
         if len(names) == 1 and self._are_keys:
