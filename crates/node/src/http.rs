@@ -14,6 +14,7 @@ use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::get;
 use axum::serve::Listener;
+use downpour_platform::peers;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -196,7 +197,12 @@ impl Listener for BoundedListener {
         // Acquire the permit first, so that waiting connections stay in the backlog. The semaphore
         // is never closed.
         let permit = self.permits.clone().acquire_owned().await.ok();
-        let (stream, address) = Listener::accept(&mut self.listener).await;
+        let (stream, address) = loop {
+            let (stream, address) = Listener::accept(&mut self.listener).await;
+            if is_admitted(&stream, address).await {
+                break (stream, address);
+            }
+        };
         let timer = Box::pin(sleep(self.idle));
         let lifetime = Some(Instant::now() + self.lifetime);
         (Connection { stream, timer, request_deadline: lifetime, _permit: permit }, address)
@@ -205,6 +211,15 @@ impl Listener for BoundedListener {
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
+}
+
+/// Returns false if this process admits only its own user, and another has opened the connection.
+async fn is_admitted(stream: &TcpStream, peer: SocketAddr) -> bool {
+    if !peers::is_restricted() {
+        return true;
+    }
+    let Ok(local) = stream.local_addr() else { return false };
+    tokio::task::spawn_blocking(move || peers::is_own_user(local, peer)).await.unwrap_or(false)
 }
 
 /// A connection accepted by [`BoundedListener`].

@@ -43,6 +43,21 @@ pub fn raise_open_file_limit() {
     _ = setrlimit(Resource::Nofile, Rlimit { current: maximum.or(at_least), maximum });
 }
 
+/// Makes the process `service` admit only its own user on the ports that have no TLS. Call it
+/// before [`run`].
+///
+/// # Errors
+/// If the system cannot tell users apart, prints that and returns the exit status.
+pub fn admit_own_user_only(service: &str) -> Result<(), ExitCode> {
+    downpour_platform::peers::restrict_to_own_user().map_err(|error| {
+        eprintln!(
+            "{service}: cannot limit connections to this user: {error}; install lsof unless this \
+             is Linux, or set DOWNPOUR_OWN_USER_ONLY=false to admit all users of this machine"
+        );
+        ExitCode::FAILURE
+    })
+}
+
 /// Runs `serve` as the process `service`, with a multi-threaded runtime, telemetry, signal handling
 /// and the HTTP endpoint.
 ///

@@ -5,11 +5,12 @@
 
 #[cfg(target_os = "linux")]
 mod linux;
+pub mod peers;
 mod reads;
 
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::net::{SocketAddrV4, TcpListener, UdpSocket};
+use std::net::{SocketAddr, SocketAddrV4, TcpListener, UdpSocket};
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -92,6 +93,12 @@ pub trait Platform: Sync {
     /// Closes a TCP connection once data has been unacknowledged for `timeout`, if the system can.
     fn set_tcp_timeout(&self, _socket: BorrowedFd<'_>, _timeout: Duration) -> io::Result<()> {
         Ok(())
+    }
+
+    /// Returns the user who has the TCP socket at `local` that is connected to `remote`. Returns
+    /// `None` if no process of this machine has it open, or if the system does not tell.
+    fn socket_owner(&self, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+        peers::owner_by_lsof(local, remote)
     }
 
     /// Keeps other callers from reserving a free TCP port until the result is dropped. A server can

@@ -2,10 +2,11 @@
 
 #[cfg(target_env = "gnu")]
 mod aio;
+mod sockets;
 
 use std::fs::{self, File};
 use std::io;
-use std::net::SocketAddrV4;
+use std::net::{SocketAddr, SocketAddrV4};
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -44,6 +45,10 @@ impl Platform for Linux {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let network = fs::read_link("/proc/self/ns/net").ok()?;
         Some(format!("{}/{}", boot.trim(), network.display()))
+    }
+
+    fn socket_owner(&self, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+        sockets::owner(local, remote)
     }
 
     fn lower_thread_priority(&self, amount: u8) {

@@ -36,6 +36,9 @@ const HANDSHAKE_RECORD: u8 = 22;
 /// The reason that a client without TLS is given.
 const TLS_REQUIRED: &str = "the cluster requires mutual TLS, but no certificate was given; set \
                             DOWNPOUR_TLS_DIR to a TLS directory";
+/// The reason that a client of another user is given.
+const OTHER_USER: &str = "the cluster admits only the user who has started it; run this program as \
+                          that user, or start a cluster with TLS and share a certificate";
 
 /// What is spoken on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,16 +123,23 @@ impl Stream {
         timeout(CONNECT_TIMEOUT, connecting).await.map_err(timed_out)?
     }
 
-    /// Authenticates an accepted connection, if this process has credentials.
+    /// Authenticates an accepted connection: by its certificate if this process has credentials, or
+    /// else by its user if this process admits only its own.
     ///
     /// # Errors
     /// Fails if the connection breaks or times out, or the peer is not trusted. The peer is told
     /// why, and none of its requests is read.
     pub async fn accept(socket: TcpStream) -> io::Result<Stream> {
         tune(&socket)?;
-        let Some(credentials) = tls::installed() else { return Ok(Stream::Plain(socket)) };
+        let credentials = tls::installed();
+        if credentials.is_none() && net::is_admitted(&socket).await {
+            return Ok(Stream::Plain(socket));
+        }
         let from = net::peer_address(&socket);
-        let accepted = timeout(HANDSHAKE_TIMEOUT, Box::pin(accept(socket, credentials))).await?;
+        let accepted = match credentials {
+            Some(own) => timeout(HANDSHAKE_TIMEOUT, Box::pin(accept(socket, own))).await?,
+            None => timeout(HANDSHAKE_TIMEOUT, Box::pin(refuse_other_user(socket))).await?,
+        };
         if let Some(refusal) = accepted.as_ref().err().and_then(refusal) {
             log_refusal(&format!("{from}: {refusal}"));
         }
@@ -224,6 +234,12 @@ async fn accept(mut socket: TcpStream, credentials: Arc<Credentials>) -> io::Res
     Ok(Secured { io, credentials, verifier: current.verifier.clone(), peer }.into_stream())
 }
 
+async fn refuse_other_user(mut socket: TcpStream) -> io::Result<Stream> {
+    first_byte(&mut socket).await?;
+    close_with(socket, &go_away(OTHER_USER)).await;
+    Err(Refusal("the peer is not a process of this user".into()).into())
+}
+
 /// Fails if the peer disconnects first, as a health probe does that only checks the port.
 async fn first_byte(socket: &mut TcpStream) -> io::Result<u8> {
     let mut first = [0];
@@ -257,7 +273,7 @@ fn refusal(error: &io::Error) -> Option<&Refusal> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Returns the reason if a connection to `address` fails because of TLS.
+/// Returns the reason if a connection to `address` fails because of TLS, or because of its user.
 ///
 /// A gRPC call on such a connection only reports that it broke, so this opens another one and
 /// reads the first response.
@@ -272,9 +288,9 @@ pub async fn diagnose(
         stream.flush().await?;
         let mut response = Vec::with_capacity(512);
         stream.read_buf(&mut response).await?;
-        match response == go_away(TLS_REQUIRED) {
-            true => Err(io::Error::from(Refusal(TLS_REQUIRED.into()))),
-            false => Ok(()),
+        match [TLS_REQUIRED, OTHER_USER].into_iter().find(|reason| response == go_away(reason)) {
+            Some(reason) => Err(io::Error::from(Refusal(reason.into()))),
+            None => Ok(()),
         }
     };
     refusal(&timeout(LINGER, attempt).await.ok()?.err()?).cloned()

@@ -3,6 +3,7 @@
 
 use std::io;
 
+use downpour_platform::peers;
 use socket2::SockRef;
 pub use tokio::net::{TcpListener, TcpStream};
 
@@ -23,4 +24,13 @@ pub(crate) fn reregister(stream: &mut TcpStream) -> io::Result<()> {
 /// Returns the address of the other end, for log messages.
 pub(crate) fn peer_address(stream: &TcpStream) -> String {
     stream.peer_addr().map(|address| address.to_string()).unwrap_or_default()
+}
+
+/// Returns false if this process admits only its own user, and another has opened the connection.
+pub(crate) async fn is_admitted(stream: &TcpStream) -> bool {
+    if !peers::is_restricted() {
+        return true;
+    }
+    let (Ok(local), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) else { return false };
+    tokio::task::spawn_blocking(move || peers::is_own_user(local, peer)).await.unwrap_or(false)
 }

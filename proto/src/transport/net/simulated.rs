@@ -204,3 +204,8 @@ pub(crate) fn reregister(_: &mut TcpStream) -> io::Result<()> {
 pub(crate) fn peer_address(stream: &TcpStream) -> String {
     stream.inner.peer_addr().map(|address| address.to_string()).unwrap_or_default()
 }
+
+/// Returns true, because the simulation has no users.
+pub(crate) fn is_admitted(_: &TcpStream) -> std::future::Ready<bool> {
+    std::future::ready(true)
+}
