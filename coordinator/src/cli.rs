@@ -33,6 +33,11 @@ async fn serve(config: Config, node: Node, exposed: bool) -> anyhow::Result<()> 
 /// Runs a coordinator until it is told to stop. `args` starts with the program name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let config: Config = config::load(PROGRAM, args);
+    if config.own_user_only
+        && let Err(status) = process::admit_own_user_only(PROGRAM.name)
+    {
+        return status;
+    }
     let common = config.common.with_tls(config.tls_dir.is_some());
     let exposed = common.insecure;
     process::run(PROGRAM.name, &common, move |node| serve(config, node, exposed))

@@ -71,6 +71,11 @@ pub struct Config {
     /// rolled back; this applies only to servers that register after the option is set
     #[arg(long, value_name = "MS")]
     pub restore_after_ms: u64,
+    /// When a shard has lost all replicas, return only that shard to the last checkpoint and let
+    /// the workers go on, unless a loader can train the lost updates again. The model then mixes
+    /// two moments (default: restore the whole job)
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    pub partial_rollback: bool,
     /// Time without a renewal after which a session is closed, in milliseconds
     #[arg(long, value_name = "MS")]
     pub session_timeout_ms: u64,
@@ -102,10 +107,18 @@ pub struct Config {
     /// every coordinator the same list (default: any location)
     #[arg(long, value_name = "LOCATION,...", value_delimiter = ',')]
     pub checkpoint_locations: Vec<String>,
+    /// Directory that the servers share and that is deleted with the cluster. A job without a
+    /// checkpoint location keeps its best model there. A local cluster sets this (default: none)
+    #[arg(long, value_name = "DIR")]
+    pub scratch_dir: Option<String>,
     /// Directory with ca.crt, tls.crt and tls.key for mutual TLS; the certificate needs the role
     /// `coordinator` and is reloaded when it changes (default: no TLS)
     #[arg(long, value_name = "DIR")]
     pub tls_dir: Option<PathBuf>,
+    /// On the ports without TLS, admit only processes of this machine that run as the same user or
+    /// as root
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    pub own_user_only: bool,
     /// Address to serve the read-only web dashboard on. It has no encryption or authentication, so
     /// an address other than loopback requires --insecure (default: disabled)
     #[arg(long, value_name = "HOST:PORT")]
@@ -141,6 +154,7 @@ impl Default for Config {
             failure_timeout_ms: 1500,
             lease_ms: 10_000,
             restore_after_ms: 0,
+            partial_rollback: false,
             session_timeout_ms: 30_000,
             nonfinite_steps_max: 100,
             raft_tick_ms: 50,
@@ -151,7 +165,9 @@ impl Default for Config {
             moves_max: 64,
             auto_rebalance: AutoRebalance::Off,
             checkpoint_locations: Vec::new(),
+            scratch_dir: None,
             tls_dir: None,
+            own_user_only: false,
             dashboard: None,
             common: Common { listen: "127.0.0.1:7070".into(), ..Common::default() },
         }
@@ -164,8 +180,13 @@ impl Options for Config {
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.common.problems();
         problems.extend(self.dashboard.iter().filter_map(|at| check_host_port("dashboard", at)));
-        if let Err(error) = self.service() {
-            problems.push(Problem::new("checkpoint_locations", error.to_string()));
+        let locations = self.checkpoint_locations.iter().map(|text| ("checkpoint_locations", text));
+        for (field, text) in
+            locations.chain(self.scratch_dir.iter().map(|dir| ("scratch_dir", dir)))
+        {
+            problems.extend(
+                Location::parse(text).err().map(|error| Problem::new(field, error.to_string())),
+            );
         }
         let mut check = |field, wrong: bool, problem: &str| {
             if wrong {
@@ -227,7 +248,12 @@ impl Config {
     /// Returns the settings of the gRPC service.
     pub(crate) fn service(&self) -> Result<Settings, InvalidLocation> {
         let locations = self.checkpoint_locations.iter().map(|text| Location::parse(text));
-        Ok(Settings { timing: self.timing(), locations: locations.collect::<Result<_, _>>()? })
+        let scratch = self.scratch_dir.as_deref().map(Location::parse).transpose()?;
+        Ok(Settings {
+            timing: self.timing(),
+            locations: locations.collect::<Result<_, _>>()?,
+            scratch,
+        })
     }
 
     /// Parses `peers` into `host:port` by member ID. The map is empty for a single coordinator.

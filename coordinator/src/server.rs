@@ -103,6 +103,7 @@ pub async fn run_on<D: Disk>(
         handle.clone(),
         liveness.clone(),
         config.recovery_timeouts(),
+        config.partial_rollback,
         stop.clone(),
     );
     node.shutdown.spawn("recovery", recovering);

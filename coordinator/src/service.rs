@@ -41,6 +41,7 @@ use crate::raft::peers::Group;
 use crate::raft::{self, Handle};
 use crate::state::command::{self, Body, COMMAND_BYTES_MAX, SessionList};
 use crate::state::{Cluster, Reply, ServerStatus};
+use cluster::checkpoint_problem;
 use membership_guard::MembershipGuard;
 use watch::Watches;
 
@@ -88,6 +89,8 @@ pub struct Settings {
     pub timing: Timing,
     /// The locations under which jobs may write. Empty allows all.
     pub locations: Arc<[Location]>,
+    /// The directory that is deleted with the cluster, if there is one.
+    pub scratch: Option<Location>,
 }
 
 /// The gRPC service of one coordinator.
@@ -100,6 +103,7 @@ pub struct Service {
     watches: Watches,
     timing: Timing,
     locations: Arc<[Location]>,
+    scratch: Option<Location>,
     stop: CancellationToken,
 }
 
@@ -117,11 +121,12 @@ impl Service {
         group: Group,
         placer: Placer,
         watches: Watches,
-        Settings { timing, locations }: Settings,
+        Settings { timing, locations, scratch }: Settings,
         stop: CancellationToken,
     ) -> (Guarded<CoordinatorServer<Service>>, Guarded<OperatorServer<Service>>) {
         let guard = MembershipGuard(handle.clone());
-        let service = Service { handle, liveness, group, placer, watches, timing, locations, stop };
+        let service =
+            Service { handle, liveness, group, placer, watches, timing, locations, scratch, stop };
         let operator = OperatorServer::new(service.clone())
             .max_decoding_message_size(REQUEST_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -240,6 +245,7 @@ impl Service {
             incremental,
             request_id,
             barrier_timeout_ms,
+            is_automatic,
         } = request;
         let job = command::job(job)?;
         let request_id = command::request_id(request_id)?;
@@ -257,6 +263,7 @@ impl Service {
             clock,
             barrier_timeout_ms,
             shards,
+            is_automatic,
         };
         let begun = checkpointer::begin(&self.handle, job, start_request).await;
         let (checkpoint, chain) = begun.map_err(|failure| self.failure(failure))?;
@@ -532,7 +539,9 @@ impl Coordinator for Service {
         if cluster.job(job).is_some_and(|job| job.awaits(session, &request.barrier_checkpoint)) {
             self.propose(Body::ReachBarrier(request)).await?;
         }
-        Ok(Response::new(v1::RenewSessionResponse { open }))
+        let problem = |job| checkpoint_problem(job, &self.liveness);
+        let checkpoint_problem = cluster.job(job).and_then(problem).unwrap_or_default();
+        Ok(Response::new(v1::RenewSessionResponse { open, checkpoint_problem }))
     }
 
     async fn close_session(

@@ -642,6 +642,7 @@ impl From<Rejection> for v1::Rejection {
             RejectionReason::UnknownVariable => v1::RejectionReason::UnknownVariable,
             RejectionReason::WrongShape => v1::RejectionReason::WrongShape,
             RejectionReason::MemoryLimit => v1::RejectionReason::MemoryLimit,
+            RejectionReason::OutOfMemory => v1::RejectionReason::OutOfMemory,
             RejectionReason::RoundOver => v1::RejectionReason::RoundOver,
             RejectionReason::RoundTooLarge => v1::RejectionReason::RoundTooLarge,
         };
@@ -658,6 +659,7 @@ impl TryFrom<v1::Rejection> for Rejection {
             v1::RejectionReason::UnknownVariable => RejectionReason::UnknownVariable,
             v1::RejectionReason::WrongShape => RejectionReason::WrongShape,
             v1::RejectionReason::MemoryLimit => RejectionReason::MemoryLimit,
+            v1::RejectionReason::OutOfMemory => RejectionReason::OutOfMemory,
             v1::RejectionReason::RoundOver => RejectionReason::RoundOver,
             v1::RejectionReason::RoundTooLarge => RejectionReason::RoundTooLarge,
             v1::RejectionReason::Unspecified => {

@@ -19,6 +19,11 @@ const PROGRAM: Program = Program {
 /// Runs a server until it is told to stop. `args` starts with the program name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let config: Config = config::load(PROGRAM, args);
+    if config.own_user_only
+        && let Err(status) = process::admit_own_user_only(PROGRAM.name)
+    {
+        return status;
+    }
     let common = config.common.with_tls(config.tls_dir.is_some());
     let exposed = common.insecure;
     process::run(PROGRAM.name, &common, move |node| async move {

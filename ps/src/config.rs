@@ -38,13 +38,13 @@ pub struct Config {
     /// runs on the same machine with no reboot in between
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
     pub exclusive_name: bool,
-    /// Time allowed after SIGTERM or SIGINT to checkpoint the jobs whose last replicas are on this
-    /// server, in milliseconds. 0 stops without saving
+    /// Time allowed after SIGTERM or SIGINT to checkpoint or hand over the jobs whose last replicas
+    /// are on this server, in milliseconds. 0 stops without saving
     #[arg(long, value_name = "MS")]
     pub save_timeout_ms: u64,
     /// Checkpoint location (a directory or s3://bucket/prefix) for a job that has none of its own,
     /// used if this server stops with the last replica of one of its shards. If empty, those shards
-    /// are discarded with a warning
+    /// move to other servers. If none takes them, they are discarded, and the exit status is 1
     #[arg(long, value_name = "LOCATION")]
     pub save_to: String,
     /// Exit with status 0 once the named job has been deleted and this server has no replicas of
@@ -92,8 +92,8 @@ pub struct Config {
     #[arg(long, value_name = "AMOUNT")]
     pub data_nice: u8,
     /// Limit on resident memory, in bytes. Near the limit, rows move to --disk. Without room there,
-    /// new keys are rejected and existing rows keep training. 0 means unlimited, or with --disk,
-    /// 90% of the memory of the container or machine
+    /// a push with new keys is rejected, unless their table evicts. 0 means unlimited, or with
+    /// --disk, 90% of the memory of the container or machine
     #[arg(long, value_name = "BYTES")]
     pub memory_limit: u64,
     /// Directory on a local SSD for the rows that do not fit into --memory-limit. Its contents are
@@ -115,6 +115,10 @@ pub struct Config {
     /// `server` and is reloaded when it changes (default: no TLS)
     #[arg(long, value_name = "DIR")]
     pub tls_dir: Option<PathBuf>,
+    /// On the ports without TLS, admit only processes of this machine that run as the same user or
+    /// as root
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    pub own_user_only: bool,
     /// Options shared by all server binaries
     #[command(flatten)]
     #[serde(flatten)]
@@ -148,6 +152,7 @@ impl Default for Config {
             disk_cache_bytes: 0,
             capacity_bytes: 0,
             tls_dir: None,
+            own_user_only: false,
             common: Common::default(),
         }
     }

@@ -8,6 +8,7 @@ pub(crate) mod eviction;
 mod final_save;
 pub(crate) mod for_job;
 pub(crate) mod gate;
+pub(crate) mod handover;
 pub(crate) mod hosted;
 #[cfg(feature = "sim")]
 pub mod inspect;
@@ -25,5 +26,6 @@ pub(crate) mod report;
 pub(crate) mod round_budget;
 pub(crate) mod round_cache;
 pub(crate) mod server_state;
+pub(crate) mod survivors;
 pub(crate) mod threads;
 pub(crate) mod traces;

@@ -544,6 +544,7 @@ impl Shard {
         if self.log.bytes() >= self.log_bytes_max {
             return PushOutcome::NotServed(NotServed::Retry(RetryReason::Overloaded));
         }
+        push.rejection = self.state.lasting_rejection(&push).or(push.rejection);
         // A step that is trained again still consumes its sequence number, and waits for the
         // commit of the original.
         self.state.drop_repeated(&mut push);

@@ -155,7 +155,7 @@ pub(crate) fn prune_checkpoints(
     })
 }
 
-/// Protects a checkpoint from retention for some time.
+/// Protects a checkpoint from default retention for good, and from any other for some time.
 #[pyfunction]
 pub(crate) fn keep_checkpoint(
     py: Python<'_>,
@@ -165,10 +165,9 @@ pub(crate) fn keep_checkpoint(
     let (uri, job, name) = checkpoint;
     in_store(py, async move || {
         let repository = Repository::new(Store::open(&uri, Access::Read)?);
-        Ok(repository
-            .keep(&job, &CheckpointName::new(name)?, Duration::from_secs(seconds))
-            .await
-            .map(drop)?)
+        let name = CheckpointName::new(name)?;
+        repository.mark_requested(&job, &name).await?;
+        Ok(repository.keep(&job, &name, Duration::from_secs(seconds)).await.map(drop)?)
     })
 }
 

@@ -73,12 +73,6 @@ def test_large_network_outlives_servers_and_is_saved_once(tmp_path):
         job.save(tmp_path / "elsewhere")
         assert saved_scores(tmp_path / "elsewhere") == expected
 
-        # Without its file, a checkpoint loses only the network.
-        [copy] = files(tmp_path / "elsewhere")
-        copy.unlink()
-        with cluster.connection.open(JOB, checkpoint=tmp_path / "elsewhere") as restored:
-            assert counts(restored) == [1] * len(KEYS)
-
         Counter(job).push()
         export(job, next(paths))
         cluster.psctl("checkpoint", "create", JOB, "--to", location)
@@ -86,7 +80,8 @@ def test_large_network_outlives_servers_and_is_saved_once(tmp_path):
         assert saved_scores(location) == [2] * len(KEYS)
 
 
-def test_restore_keeps_the_weights_if_the_network_is_damaged(job, tmp_path):
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_damaged_attachment_is_lost_only_on_request(cluster, job, tmp_path, is_missing):
     location = tmp_path / "checkpoints"
     counter = Counter(job)
     counter.push()
@@ -95,8 +90,23 @@ def test_restore_keeps_the_weights_if_the_network_is_damaged(job, tmp_path):
     counter.push()
     [file] = location.glob("*/downpour-attachment-*")
     file.write_bytes(bytes(file.stat().st_size))
-    job.restore(saved, location)
-    assert counts(job) == [1] * len(KEYS)
+    if is_missing:
+        file.unlink()
+    flag = "--skip-damaged-attachments"
+    with pytest.raises(downpour.DownpourError, match=flag):
+        job.restore(saved, location)
+    assert counts(job) == [2] * len(KEYS)
+
+    job.close()
+    cluster.delete_job(job.name)
+    with pytest.raises(downpour.DownpourError, match=flag):
+        cluster.job(job.name, checkpoints=location)
+    restore = ["checkpoint", "restore", location, job.name, f"--coordinators={cluster.address}"]
+    assert flag in run_psctl(*restore, check=False).stderr
+    assert job.name not in cluster.jobs()
+    run_psctl(*restore, flag, *["--no-cluster"] * is_missing)
+    with cluster.job(job.name, checkpoints=location) as resumed:
+        assert counts(resumed) == [1] * len(KEYS)
 
 
 class Ranker(torch.nn.Module):

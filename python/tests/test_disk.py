@@ -308,6 +308,10 @@ def test_damage_to_a_last_replica_spares_other_jobs(tmp_path):
             if link.resolve().is_relative_to(cluster.directory / "ps-0"):
                 with link.open("r+b") as file:
                     file.write(bytes(link.stat().st_size))
+        with pytest.raises(downpour.RolledBackError):
+            run.job.table("t").to_numpy()
+        cluster.leave()
+        run.join(shards=1)
         np.testing.assert_array_equal(run.job.table("t").to_numpy()[1], saved)
         assert cluster.metric("damaged_replicas_total") == 1
         assert server.count(" registered ") == 1

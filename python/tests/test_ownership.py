@@ -77,7 +77,7 @@ def all_keys(count):
 
 def test_servers_outlast_a_coordinator_with_an_empty_disk(tmp_path):
     with Cluster(tmp_path, servers=2) as cluster:
-        with cluster.job(shards=1) as job:
+        with cluster.job(shards=1, replicas=1) as job:
             Counter(job).push(times=5)
         cluster.start_once_on_an_empty_disk()
         assert counts(cluster.job(shards=1)) == all_keys(5)

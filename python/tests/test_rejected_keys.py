@@ -1,4 +1,4 @@
-"""A run whose servers had no memory for new keys says so in its result."""
+"""A run whose servers have no memory for new keys stops, unless its table evicts."""
 
 import json
 import subprocess
@@ -7,7 +7,7 @@ import sys
 import numpy as np
 import pytest
 import torch
-from clusters import JOB, Cluster
+from clusters import JOB, Cluster, Counter, counts
 from support import PROGRAMS
 
 import downpour
@@ -17,98 +17,121 @@ DIM = 1024
 IDS = np.arange(12_000)
 SCHEMA = {"dim": DIM, "key": [{"column": "key", "table": "t", "raw": True}]}
 LIMIT = f"--memory-limit={128 << 20}"
-
-
-def fit(job, ids):
-    model = downpour.nn.Embedding("t", DIM)
-    job.optimizer(model, sparse=downpour.optim.Adam(0.1))
-    options = {"batch_size": 500, "pipeline_depth": 1, "shuffle": False}
-    return job.fit(
-        model, {"key": ids}, SCHEMA, loss=lambda batch: model(batch["key"]).mean(), **options
-    )
+NO_MEMORY = 'no memory for new keys of table "t"'
 
 
 def stored_rows(cluster):
     return json.loads(cluster.psctl("table", "list", JOB, "-o", "json").stdout)[0]["rows"]
 
 
-def test_every_worker_gets_the_share_of_the_whole_job(tmp_path):
-    with Cluster(tmp_path, server_flags=[LIMIT]) as cluster:
-        job = cluster.job(shards=3)
-        assert fit(job, IDS[:10])["rejected_keys"] is None
-        rejected = fit(job, IDS)["rejected_keys"]
-        dropped = len(IDS) - stored_rows(cluster)
-        assert rejected["dropped_updates"] == dropped > 0
-        assert rejected["share"] == dropped / (10 + len(IDS))
-        assert "a disk for rows" in rejected["remedy"]
-        assert sum(rejected["remedy"] in warning for warning in job.warnings) == 1
-        cluster.leave()
+@pytest.mark.parametrize("mode", ["async", pytest.param("sync", marks=pytest.mark.full)])
+def test_run_stops_and_resumes_on_larger_servers(tmp_path, mode):
+    location = tmp_path / "checkpoints"
+    # Every other batch has only known keys, and so would fit after one that did not.
+    keys = np.stack([np.tile(IDS[:250], 48).reshape(-1, 250), IDS.reshape(-1, 250)], 1).ravel()
 
-        # This worker trains only keys that have rows.
-        other = cluster.job(worker=1)
-        model = downpour.nn.Embedding("t", DIM)
-        optimizer = other.optimizer(model, sparse=downpour.optim.Adam(0.1))
-        loader = other.loader({"key": IDS[:5]}, SCHEMA)
-        for batch in loader:
-            model(batch["key"]).sum().backward()
-            optimizer.step()
-        assert loader.rejected_keys == rejected | {"share": dropped / (15 + len(IDS))}
+    def train(job, counter):
+        for batch in job.loader({"key": keys}, SCHEMA, 250, shuffle=False, pipeline_depth=3):
+            counter.push(batch["key"])
+
+    with Cluster(tmp_path, server_flags=[LIMIT]) as cluster:
+        job = cluster.job(location, shards=3, consistency=mode)
+        # A row counts its steps, and takes as much memory as with Adam.
+        counter = Counter(job, 3 * DIM)
+        for _ in range(2):
+            with pytest.raises(downpour.ClusterError, match=NO_MEMORY):
+                train(job, counter)
+        assert 0 < job.progress < len(keys)
+        assert job.rejected_keys is None
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location, shards=3)
+        assert job.progress > 0, "the stopped run has saved the job"
+        train(job, Counter(job, 3 * DIM))
+        assert job.progress == len(keys)
+        assert counts(job, IDS) == np.bincount(keys).tolist()
 
 
 @pytest.mark.parametrize("prefetches", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_a_loop_without_a_loader_reports_the_rejected_keys(tmp_path, caplog, prefetches):
+def test_a_loop_without_a_loader_stops_too(tmp_path, prefetches):
     with Cluster(tmp_path, server_flags=[LIMIT]) as cluster:
         job = cluster.job(shards=3)
         model = downpour.nn.Embedding("t", DIM)
         optimizer = job.optimizer(model, sparse=downpour.optim.Adam(0.1))
 
         def train(ids):
-            batches = torch.as_tensor(ids).split(500)
+            batches = torch.as_tensor(ids).split(250)
             for batch in job.prefetch(batches, lambda ids: {"t": ids}) if prefetches else batches:
                 optimizer.zero_grad()
                 model(batch).mean().backward()
                 optimizer.step()
 
+        with pytest.raises(downpour.ClusterError, match=NO_MEMORY):
+            train(IDS)
+        before = counts(job, IDS[:10])
         train(IDS[:10])
-        assert job.rejected_keys is None
-        train(IDS)
-        job.close()
+        assert all(map(float.__lt__, counts(job, IDS[:10]), before)), "known keys still train"
+
+
+def evicting_table(job):
+    """Returns a function that trains IDs in one step, which leaves the table no row to evict."""
+    model = downpour.nn.Embedding("t", DIM, storage=downpour.Storage(eviction="lru"))
+    job.optimizer(model, sparse=downpour.optim.Adam(0.1))
+    options = {"loss": lambda batch: model(batch["key"]).mean(), "pipeline_depth": 1}
+    return lambda ids: job.fit(model, {"key": ids}, SCHEMA, batch_size=len(ids), **options)
+
+
+def test_every_worker_gets_what_an_evicting_table_has_lost(tmp_path, caplog):
+    with Cluster(tmp_path, server_flags=[LIMIT]) as cluster:
+        job = cluster.job(shards=3)
+        fit = evicting_table(job)
+        assert fit(IDS[:10])["rejected_keys"] is None
+        rejected = fit(IDS[:5000])["rejected_keys"]
+        dropped = rejected["dropped_updates"]
+        assert 0 < dropped <= 5000 - stored_rows(cluster)
+        assert rejected["share"] == dropped / 5010
+        assert "a disk for rows" in rejected["remedy"]
+        assert sum(rejected["remedy"] in warning for warning in job.warnings) == 1
         assert "the servers have rejected new keys" in caplog.text
-        dropped = len(IDS) - stored_rows(cluster)
-        assert job.rejected_keys["dropped_updates"] == dropped > 0
-        assert job.rejected_keys["share"] == dropped / (10 + len(IDS))
-        assert cluster.job(worker=1).rejected_keys == job.rejected_keys
+        job.close()
+        assert job.rejected_keys == rejected
+        assert cluster.job(worker=1).rejected_keys == rejected
 
 
 @pytest.mark.full
 def test_checkpoints_and_reshards_keep_the_counts(tmp_path):
     location = tmp_path / "checkpoints"
+    ids = IDS[:5000]
     with Cluster(tmp_path, server_flags=[LIMIT]) as cluster:
         job = cluster.job(location, shards=3)
-        rejected = fit(job, IDS)["rejected_keys"]
+        rejected = evicting_table(job)(ids)["rejected_keys"]
         job.save()
     with Cluster(tmp_path) as cluster:
         job = cluster.job(location, shards=None)
-        assert fit(job, IDS)["rejected_keys"] == rejected
+        fit = evicting_table(job)
+        assert fit(ids)["rejected_keys"] == rejected
         dropped = rejected["dropped_updates"]
         for epochs, shards in [(2, 5), (3, 2)]:
             cluster.psctl("job", "reshard", JOB, shards)
-            share = dropped / (epochs * len(IDS))
-            assert fit(job, IDS)["rejected_keys"] == rejected | {"share": share}
+            share = dropped / (epochs * len(ids))
+            assert fit(ids)["rejected_keys"] == rejected | {"share": share}
 
 
 @pytest.mark.full
-def test_a_worker_of_psctl_run_reports_the_rejected_keys():
+def test_psctl_run_fails_with_the_cause():
     command = [PROGRAMS / "psctl", "run", "--server-memory=128MiB"]
     done = subprocess.run(
         [*command, "--", sys.executable, __file__], capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["dropped_updates"] > 0
-    assert "the servers have rejected new keys" in done.stderr
+    assert done.returncode != 0
+    assert NO_MEMORY in done.stderr
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
     with downpour.connect() as connection:
-        print(json.dumps(fit(connection.job(JOB, shards=3), IDS)["rejected_keys"]))
+        table = downpour.nn.Embedding("t", DIM)
+        full = connection.job(JOB, shards=3)
+        full.optimizer(table, sparse=downpour.optim.Adam(0.1))
+        full.fit(
+            table, {"key": IDS}, SCHEMA, batch_size=500, loss=lambda rows: table(rows["key"]).mean()
+        )

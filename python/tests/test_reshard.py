@@ -139,8 +139,9 @@ def test_step_on_only_some_shards_is_never_repeated_silently(tmp_path, location)
         refused = cluster.psctl("job", "reshard", JOB, 1, check=False)
         assert "only some shards have applied" in refused.stderr
         cluster.psctl("checkpoint", "create", JOB)
-        restored = cluster.psctl("checkpoint", "restore", location, JOB, "--shards=1", "--as=copy")
-        assert "batches twice" in restored.stderr
+        restore = ["checkpoint", "restore", location, JOB, "--shards=1", "--as=copy"]
+        assert "batches twice" in cluster.psctl(*restore, check=False).stderr
+        assert cluster.connection.jobs() == [JOB]
 
         job, counter, loader = start()
         list(steps_in_groups(counter, loader, 0, 1))

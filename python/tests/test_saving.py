@@ -124,7 +124,7 @@ def test_a_server_that_left_without_a_save_is_no_loss(tmp_path):
 def test_server_that_stops_last_saves_its_later_writes(tmp_path):
     location = tmp_path / "checkpoints"
     with Cluster(tmp_path, servers=2) as cluster:
-        job = cluster.job(location)
+        job = cluster.job(location, replicas=1)
         Counter(job).push(times=5)
         counts(job)
         impatient = cluster.connection.open(JOB, timeout=0.5)
@@ -209,3 +209,19 @@ def test_restore_uses_a_server_that_joins_late(tmp_path):
         wait_until(lambda: cluster.servers[0].count("the memory limit is reached"))
         cluster.add_server()
         assert set(counts(resumed.result(300))) == {1}
+
+
+def test_worker_says_why_its_checkpoints_fail(tmp_path, caplog):
+    own = tmp_path / "own"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(own, checkpoint_every="1s")
+        model = Counter(job)
+        model.push()
+        job.save()
+        own.rename(tmp_path / "aside")
+        own.touch()
+        wait_until(lambda: model.push() or "checkpoints are failing" in caplog.text)
+        assert caplog.text.count("checkpoints are failing") == 1
+        for batch in job.loader({"t": KEYS}, {"dim": 2, "key": [{"column": "t", "raw": True}]}):
+            model.push(batch["t"])
+        assert any("are failing" in warning and str(own) in warning for warning in job.warnings)

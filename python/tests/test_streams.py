@@ -199,7 +199,7 @@ def test_replayed_steps_are_applied_once(tmp_path, folder, is_stream):
             lambda _: cluster.lose_shards(cluster.servers[:1]),
         ]
         for index, fault in enumerate(faults):
-            job = cluster.job(location)
+            job = cluster.job(location, replicas=1)
             counter = Counter(job)
             with doomed(job.loader(data, SCHEMA, 4, pipeline_depth=1)) as batches:
                 # The loader leaves out the repeats that all shards would drop.

@@ -113,6 +113,8 @@ async fn coordinator(
     setting: Settings,
 ) -> anyhow::Result<()> {
     let mut config = downpour_coordinator::Config { id, lease_ms: LEASE_MS, ..Default::default() };
+    // The probe counts the pushes that a rollback loses, and needs its session to go on.
+    config.partial_rollback = true;
     if setting.rolls_back {
         config.restore_after_ms = RESTORE_AFTER_MS;
     }

@@ -379,6 +379,7 @@ async fn execute(
                     clock,
                     barrier_timeout_ms: 0,
                     shards: 0,
+                    is_automatic: true,
                 },
             )
             .await
@@ -471,6 +472,8 @@ pub struct StartRequest<'a> {
     pub barrier_timeout_ms: u64,
     /// See [`BeginCheckpoint::shards`].
     pub shards: u32,
+    /// See [`v1::CreateCheckpointRequest`].
+    pub is_automatic: bool,
 }
 
 /// Commits the start of a checkpoint. Returns its name and the length of its base chain. A retry
@@ -483,7 +486,8 @@ pub async fn begin(
     id: JobId,
     request: StartRequest<'_>,
 ) -> Result<(CheckpointName, u32), Failure> {
-    let StartRequest { uri, incremental, nonce, clock, barrier_timeout_ms, shards } = request;
+    let StartRequest { uri, incremental, nonce, clock, barrier_timeout_ms, shards, is_automatic } =
+        request;
     // A request that will be rejected, or that is a retry, must not cause a check.
     let may_begin = handle.read().await?.job(id).is_some_and(|job| {
         let is_new = job.find_by_nonce(nonce).is_none();
@@ -548,6 +552,7 @@ pub async fn begin(
         clock,
         barrier_timeout_ms,
         shards,
+        is_automatic,
     };
     handle.propose(Body::BeginCheckpoint(begin)).await?;
     info!(job = %id, checkpoint = %name, uri, builds_on = length, "checkpoint started");
@@ -701,9 +706,12 @@ async fn apply_retention(
     let mut kept = Vec::new();
     let schedule = job.checkpoints.schedule.as_ref().filter(|one| one.uri == uri);
     if let Some(schedule) = schedule.filter(|one| one.keep > 0) {
-        let sorted = repository
-            .plan_retention(name, schedule.keep as usize, &used(&cluster, uri, name), Some(latest))
-            .await?;
+        let mut used = used(&cluster, uri, name);
+        if !schedule.deletes_requested {
+            used.extend(repository.requested(name).await?);
+        }
+        let sorted =
+            repository.plan_retention(name, schedule.keep as usize, &used, Some(latest)).await?;
         mark_for_deletion(handle, uri, name, sorted.surplus).await?;
         kept = sorted.kept;
     }

@@ -1,6 +1,6 @@
-//! Leader task that rolls back shards with no remaining replica to their job's newest checkpoint
-//! (docs/internals/protocol.md 8.5). If the job can train the lost pushes again, it restores all
-//! shards instead.
+//! Leader task that recovers shards with no remaining replica from their job's newest checkpoint
+//! (docs/internals/protocol.md 8.5). If they have lost pushes, it restores the whole job, so that
+//! all rows are those of one moment.
 //!
 //! It always waits for one lease first, because until then an unreachable primary may still
 //! acknowledge pushes. If the last replica may only be unreachable, it also waits as long as the
@@ -16,6 +16,7 @@ use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Access;
 use downpour_checkpoint::{Error as StoreError, Malformed};
+use downpour_core::cluster::attachment::ATTACHMENT_SHARD;
 use downpour_core::id::{JobId, ShardId};
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::convert::lifecycle::claim_records;
@@ -65,11 +66,13 @@ impl RecoveryTimeouts {
     }
 }
 
-/// Recovers lost shards whenever this member is the leader, until `stop` is canceled.
+/// Recovers lost shards whenever this member is the leader, until `stop` is canceled. With
+/// `partial_rollback`, only a job that can train the lost pushes again is restored as a whole.
 pub async fn run(
     handle: Handle,
     liveness: Arc<Mutex<Liveness>>,
     timeouts: RecoveryTimeouts,
+    partial_rollback: bool,
     stop: CancellationToken,
 ) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
@@ -111,7 +114,8 @@ pub async fn run(
             let last_errors = last_errors.clone();
             let liveness = liveness.clone();
             jobs.spawn(job, async move {
-                let Err(error) = roll_back(&handle, &liveness, job, &shards).await else { return };
+                let recovered = roll_back(&handle, &liveness, job, &shards, partial_rollback).await;
+                let Err(error) = recovered else { return };
                 let error = error.to_string();
                 if last_errors.lock().get(&job) != Some(&error) {
                     warn!(%job, error, "cannot recover lost shards from a checkpoint");
@@ -149,6 +153,7 @@ async fn roll_back(
     liveness: &Mutex<Liveness>,
     id: JobId,
     shards: &Shards,
+    partial_rollback: bool,
 ) -> Result<(), Failure> {
     let cluster = handle.read().await?;
     let job = cluster.job(id).ok_or(Failure::NoJob(id))?;
@@ -211,10 +216,22 @@ async fn roll_back(
                  them again"
             )));
         }
-        if matches!(shards, Shards::Lost(_))
-            && can_replay(&cluster, job, &manifest)
-            && is_writer(&cluster, job).await?
-        {
+        let restores_job = if partial_rollback {
+            matches!(shards, Shards::Lost(_))
+                && can_replay(&cluster, job, &manifest)
+                && is_writer(&cluster, job, uri).await?
+        } else if is_unchanged_since(job, &manifest) {
+            false
+        } else if is_writer(&cluster, job, uri).await? {
+            true
+        } else {
+            return Err(Failure::Invalid(format!(
+                "another cluster has taken over the checkpoints of job {:?}; delete the job, or \
+                 take them back with `psctl checkpoint restore --replace`",
+                spec.name
+            )));
+        };
+        if restores_job {
             warn!(job = %id, shards = recoveries.len(), checkpoint = %name, uri,
                 "shards lost all replicas; restoring the job, whose workers must be restarted");
             let request = v1::RestoreJobRequest {
@@ -237,6 +254,11 @@ async fn roll_back(
             "shards lost all replicas; rolling back to a checkpoint and discarding later pushes");
     }
     let repository = Repository::new(open(uri, Access::Read).await?);
+    // Only the server of that shard loads the attachments.
+    let properties = match recoveries.iter().any(|recovery| recovery.shard == ATTACHMENT_SHARD) {
+        true => restore::properties(&repository, &manifest, false).await?,
+        false => manifest.job_properties(),
+    };
     let command = RollbackShards {
         job: id.0,
         uri: uri.into(),
@@ -245,7 +267,7 @@ async fn roll_back(
         instead_of: unusable.map(|_| checkpoint.into()),
         epoch_min: epoch_after(&manifest, spec.shards).0,
         shards: recoveries.into_iter().map(ShardRecoveryEntry::from).collect(),
-        properties: repository.restorable_properties(&manifest).await?,
+        properties,
         initialized: manifest.initialized.iter().map(|variable| variable.0).collect(),
         claims: claim_records(&manifest.claims),
         task_queue: manifest.task_queue.as_ref().map(Into::into),
@@ -266,6 +288,13 @@ fn has_shards_of(job: &Job, manifest: &Manifest) -> bool {
         && (is_origin || manifest.job.shards == job.view.spec.shards)
 }
 
+/// Returns true if the job was restored from `manifest`, and only evaluators have used it since.
+fn is_unchanged_since(job: &Job, manifest: &Manifest) -> bool {
+    let mut restore = job.view.requests.restore.iter();
+    job.checkpoints.is_as_restored
+        && restore.any(|from| from.checkpoint == manifest.checkpoint.as_str())
+}
+
 /// Returns true if the job's run has tasks that `manifest` lacks, and a restored job would come to
 /// them again: it is the run of the checkpoint, or the next one.
 fn can_replay(cluster: &Cluster, job: &Job, manifest: &Manifest) -> bool {
@@ -277,12 +306,12 @@ fn can_replay(cluster: &Cluster, job: &Job, manifest: &Manifest) -> bool {
     has_unsaved_tasks && !planted(Bug::RollBackAlone)
 }
 
-/// Returns false if the job has a successor, from which a restored job would take a location back.
-async fn is_writer(cluster: &Cluster, job: &Job) -> Result<bool, StoreError> {
-    let was_taken_over = job.checkpoints.locations.iter().any(|location| location.taken_over);
-    let Some((uri, ..)) = job.newest_checkpoint().filter(|_| !was_taken_over) else {
+/// Returns false if the job has a successor, from which a job that is restored from `uri` would
+/// take a location back.
+async fn is_writer(cluster: &Cluster, job: &Job, uri: &str) -> Result<bool, StoreError> {
+    if job.checkpoints.locations.iter().any(|location| location.taken_over) {
         return Ok(false);
-    };
+    }
     // The job itself notices a takeover only when it next writes.
     let repository = Repository::new(open(uri, Access::Read).await?);
     ownership::is_writer(&repository, &job.view.spec.name, cluster.id).await

@@ -1,5 +1,7 @@
 //! Finds and checks the checkpoint that a job is restored from (docs/internals/protocol.md 8.4).
 
+use std::collections::BTreeMap;
+
 use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::manifest::{DESCRIPTION_PROPERTY, Manifest};
 use downpour_checkpoint::name::{CheckpointName, MANIFEST};
@@ -47,6 +49,7 @@ pub async fn command(
         if_version,
         keep_task_queue,
         temporary,
+        skip_damaged_attachments,
     } = request;
     let named =
         |name: String| CheckpointName::new(name).map_err(|bad| Failure::Invalid(bad.to_string()));
@@ -114,7 +117,7 @@ pub async fn command(
         spec.replicas = replicas;
         spec.min_in_sync = spec.min_in_sync.min(replicas);
     }
-    let mut properties = repository.restorable_properties(manifest).await?;
+    let mut properties = properties(&repository, manifest, skip_damaged_attachments).await?;
     let mut variables = manifest.variables.clone();
     let mut consistency = manifest.consistency.clone();
     let task_queue = if keep_task_queue {
@@ -163,6 +166,25 @@ pub async fn command(
         temporary,
     };
     Ok((command, manifest.checkpoint.clone()))
+}
+
+/// Returns the properties that a job gets from `manifest`.
+///
+/// # Errors
+/// Fails if an attachment is damaged, unless `skips_damaged` is true.
+pub(crate) async fn properties(
+    repository: &Repository,
+    manifest: &Manifest,
+    skips_damaged: bool,
+) -> Result<BTreeMap<String, String>, StoreError> {
+    let mut properties = manifest.job_properties();
+    if skips_damaged {
+        let damaged = repository.damaged_attachments(manifest).await?;
+        properties.retain(|key, _| !damaged.contains_key(key));
+    } else {
+        repository.require_attachments(manifest).await?;
+    }
+    Ok(properties)
 }
 
 /// Lets `command` replace the present version of the job `replaced`. A job that saves often has

@@ -2,15 +2,33 @@
 
 use std::sync::Arc;
 
+use downpour_checkpoint::store::Location;
 use downpour_core::id::ShardId;
 use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_core::routing::ShardRoute;
 use downpour_proto::{convert, v1};
+use parking_lot::Mutex;
 
 use super::Service;
 use crate::leader::liveness::Liveness;
 use crate::state::members::Member;
 use crate::state::{Cluster, Job, Node, ServerStatus};
+
+/// Returns why the job's scheduled checkpoints are failing, if they are.
+pub(super) fn checkpoint_problem(job: &Job, liveness: &Mutex<Liveness>) -> Option<String> {
+    let schedule = job.checkpoints.schedule.as_ref().filter(|schedule| schedule.is_enabled())?;
+    let open = job.view.requests.checkpoint.as_ref().filter(|open| open.uri == schedule.uri);
+    let retried = open.and_then(|open| {
+        let mut failures = liveness.lock().file_failures(&job.view).into_iter();
+        failures.find(|failure| failure.checkpoint == open.checkpoint)
+    });
+    retried.map(|failure| failure.problem).or_else(|| {
+        let location = job.checkpoints.location(&schedule.uri)?;
+        let failed = location.failed.as_ref().filter(|one| !one.canceled && !one.gave_way)?;
+        let is_last = location.complete.iter().all(|other| other.created_ms < failed.created_ms);
+        is_last.then(|| failed.error.clone())
+    })
+}
 
 impl Service {
     pub(super) fn cluster_reply(&self, cluster: &Cluster) -> v1::GetClusterResponse {
@@ -48,6 +66,7 @@ impl Service {
             nodes: cluster.nodes.values().map(|node| (&node.view).into()).collect(),
             jobs: cluster.jobs.values().map(job_status).collect(),
             loads: cluster.nodes.values().map(load).collect(),
+            scratch_location: self.scratch.as_ref().map_or("", Location::uri).into(),
         }
     }
 
@@ -144,6 +163,7 @@ fn without_files(checkpoints: &v1::JobCheckpoints) -> v1::JobCheckpoints {
         writer_epoch: open.writer_epoch,
         barrier_timeout_ms: open.barrier_timeout_ms,
         awaited: open.awaited.clone(),
+        is_automatic: open.is_automatic,
         spec: open
             .spec
             .as_ref()

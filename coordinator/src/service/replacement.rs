@@ -93,6 +93,7 @@ impl Service {
                     incremental: true,
                     request_id: random().to_string(),
                     barrier_timeout_ms: 0,
+                    is_automatic: true,
                 };
                 self.begin_checkpoint(request, 0).await.map(|_| None)
             }
@@ -127,6 +128,7 @@ impl Service {
             incremental: true,
             request_id: wanted.request_id.clone(),
             barrier_timeout_ms: wanted.timeout_ms,
+            is_automatic: true,
         };
         self.begin_checkpoint(request, wanted.shards).await.map(|_| None)
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use downpour_checkpoint::manifest::{Manifest, ShardEntry};
 use downpour_checkpoint::name::CheckpointName;
+use downpour_checkpoint::requested::AUTOMATIC_PROPERTY;
 use downpour_core::cluster::checkpoint::{BarrierState, JobRequests};
 use downpour_core::cluster::reshard::Reshard;
 use downpour_core::cluster::view::JobView;
@@ -46,6 +47,7 @@ impl State {
             clock,
             barrier_timeout_ms,
             shards: new_shards,
+            is_automatic,
         } = start;
         let job = self.job(id)?;
         let shards = job.view.spec.shards as usize;
@@ -108,6 +110,7 @@ impl State {
             clock,
             barrier_timeout_ms,
             awaited,
+            is_automatic,
             ..v1::OpenCheckpoint::default()
         });
         job.view_mut().requests.checkpoint = Some(request);
@@ -475,6 +478,8 @@ impl Job {
         };
         let open_sessions = self.sessions.keys().map(|session| session.0);
         let closed = &self.view.sessions;
+        let mark =
+            open.is_automatic.then(|| (AUTOMATIC_PROPERTY.into(), request.checkpoint.clone()));
         Some(Manifest {
             checkpoint: name(&request.checkpoint)?,
             created_ms: open.created_ms,
@@ -490,6 +495,7 @@ impl Job {
                 .iter()
                 .cloned()
                 .map(|property| (property.key, property.value))
+                .chain(mark)
                 .collect(),
             sessions: ClosedSessions {
                 high_water: open_sessions.max().unwrap_or(0).max(closed.high_water),

@@ -65,6 +65,7 @@ impl Fixture {
             incremental: true,
             request_id: unique(),
             barrier_timeout_ms: 0,
+            is_automatic: true,
         };
         self.group.client(1).create_checkpoint(request).await.unwrap().into_inner()
     }

@@ -67,30 +67,43 @@ impl Repository {
         }
     }
 
-    /// Returns the properties of a checkpoint, without those that name a missing or damaged
-    /// attachment. Older checkpoints share that file, so refusing this one would lose the weights
-    /// of all.
+    /// Returns the properties of a checkpoint whose attachments are missing or damaged, each with
+    /// its error.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    pub async fn restorable_properties(
+    pub async fn damaged_attachments(
         &self,
         manifest: &Manifest,
-    ) -> Result<BTreeMap<String, String>, Error> {
-        let job = &manifest.job.name;
-        let mut properties = manifest.properties.clone();
+    ) -> Result<BTreeMap<String, Error>, Error> {
+        let mut damaged = BTreeMap::new();
         for (property, value) in &manifest.properties {
             let Some(name) = AttachmentName::parse(value) else { continue };
-            match self.attachment(job, name).await {
+            match self.attachment(&manifest.job.name, name).await {
                 Ok(_) => {}
-                Err(error) if error.is_damage() => {
-                    warn!(job, property, %error, "restoring without a damaged attachment");
-                    properties.remove(property);
-                }
+                Err(error) if error.is_damage() => _ = damaged.insert(property.clone(), error),
                 Err(error) => return Err(error),
             }
         }
-        Ok(properties)
+        Ok(damaged)
+    }
+
+    /// Checks that a job can be restored with all attachments of a checkpoint. It would otherwise
+    /// go on without its optimizer state, or train the records of a stream again.
+    ///
+    /// # Errors
+    /// Returns [`Error::Attachment`] for the first damaged one, or fails if the store does.
+    pub async fn require_attachments(&self, manifest: &Manifest) -> Result<(), Error> {
+        let Some((property, cause)) = self.damaged_attachments(manifest).await?.pop_first() else {
+            return Ok(());
+        };
+        let Manifest { job, checkpoint, .. } = manifest;
+        let (uri, job) = (self.store().uri(), &job.name);
+        let problem = format!(
+            "{cause}; put back a copy of that file, or accept its loss with `psctl checkpoint \
+             restore {uri} {job} --checkpoint {checkpoint} --skip-damaged-attachments`"
+        );
+        Err(Error::Attachment { property, problem })
     }
 
     /// Deletes the attachments that none of the job's `listed` checkpoints names. Leaves them to a

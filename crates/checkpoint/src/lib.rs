@@ -37,6 +37,7 @@ mod progress;
 pub mod read;
 pub mod reference;
 pub mod repository;
+pub mod requested;
 pub mod reshard;
 pub mod schedule;
 pub mod store;
@@ -89,6 +90,15 @@ pub enum Error {
         /// The invalid field.
         field: String,
         /// The reason it is invalid.
+        problem: String,
+    },
+    /// An attachment of the checkpoint is missing or damaged. Older checkpoints share that file, so
+    /// this is no reason to fall back to one of them.
+    #[error("the checkpoint's {property:?} is damaged: {problem}")]
+    Attachment {
+        /// The property that names the attachment.
+        property: String,
+        /// What is wrong with its file, and the fix.
         problem: String,
     },
     /// The checkpoint cannot be deleted because another one is based on it.

@@ -105,6 +105,19 @@ pub enum Error {
         /// The reason and the affected variable.
         rejection: Rejection,
     },
+    /// A shard has applied nothing of a push, because its new keys do not fit. It rejects the
+    /// session's later pushes too, until [`crate::Session::resume_pushes`].
+    #[error(
+        "the servers of shard {shard} have no memory for new keys of table {table:?}; give the \
+         servers more memory or a disk for rows, add servers, or give the table a budget \
+         (`max_bytes`), and then run the program again"
+    )]
+    OutOfMemory {
+        /// The first shard that rejected the push.
+        shard: ShardId,
+        /// The name of the first table whose keys did not fit.
+        table: String,
+    },
     /// The coordinator closed the session. Open a new one to continue.
     #[error("session {0} is closed")]
     SessionClosed(SessionId),
@@ -193,6 +206,7 @@ impl Error {
             Error::Unknown { .. }
             | Error::Evicted(..)
             | Error::PushRejected { .. }
+            | Error::OutOfMemory { .. }
             | Error::Invalid { .. }
             | Error::JobMismatch { .. }
             | Error::VariableMismatch { .. }

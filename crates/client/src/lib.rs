@@ -78,7 +78,7 @@ mod session;
 mod transport;
 
 pub use control::checkpoint::{
-    CheckpointOptions, CheckpointProgress, CheckpointStage, fatal_load_failure,
+    CheckpointOptions, CheckpointOrigin, CheckpointProgress, CheckpointStage, fatal_load_failure,
 };
 pub use control::coordinator::{Coordinators, Member};
 pub use control::replacement::Refusal;

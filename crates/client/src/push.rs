@@ -212,9 +212,9 @@ impl PushOutcome {
         }
     }
 
-    /// Like [`applied`](Self::applied), but tolerates new keys that a server rejected for lack of
-    /// memory. Existing keys were still updated, so training can continue. These rejections remain
-    /// in [`rejections`](Self::rejections).
+    /// Like [`applied`](Self::applied), but tolerates a late contribution, and the new keys that
+    /// a table which evicts has lost for lack of memory. These rejections remain in
+    /// [`rejections`](Self::rejections).
     ///
     /// # Errors
     /// Returns [`Error::PushRejected`] with the first rejection of an entire part.

@@ -5,6 +5,7 @@ pub(crate) mod barrier;
 pub(crate) mod bulk;
 pub(crate) mod claim;
 pub(crate) mod clock;
+mod failures;
 pub(crate) mod hold;
 pub(crate) mod initial_values;
 mod optimizers;
@@ -44,6 +45,7 @@ use crate::push::outbox::Coverage;
 use crate::push::pusher::{Accepted, Input, Pusher};
 use crate::push::{PushBatch, PushTicket, RolledBack};
 use crate::session::barrier::{BarrierTask, WorkTracker};
+use crate::session::failures::CheckpointWarning;
 use crate::session::hold::HoldTask;
 use crate::transport::meter::{Meter, Traffic};
 use crate::transport::servers::{Servers, Transport};
@@ -174,6 +176,7 @@ struct Inner {
     holds: watch::Sender<BTreeSet<Hold>>,
     last_error: Arc<Mutex<String>>,
     rolled_back: Arc<Mutex<Vec<RolledBack>>>,
+    checkpoint_warning: Arc<CheckpointWarning>,
     layouts: Layouts,
     /// The bytes of a push that are encoded per lane before sending: one message per server.
     group_bytes: usize,
@@ -235,6 +238,7 @@ impl Session {
         let progress = Arc::new(Mutex::new(None));
         let last_error = Arc::new(Mutex::new(String::from("no response yet")));
         let rolled_back = Arc::new(Mutex::new(Vec::new()));
+        let checkpoint_warning = Arc::new(CheckpointWarning::default());
         let mut tasks = JoinSet::new();
         tasks.spawn(watched.clone().follow(coordinators.clone()));
         tasks.spawn(end_with_job(watched.subscribe(), id, ended.clone()));
@@ -244,6 +248,7 @@ impl Session {
             meter: pull_servers.meter.clone(),
             progress: progress.clone(),
             rolled_back: rolled_back.clone(),
+            checkpoint_warning: checkpoint_warning.clone(),
         };
         tasks.spawn(renew(renewals, job, id, renewal, report, ended.clone()));
         let servers = pull_servers.sibling();
@@ -301,6 +306,7 @@ impl Session {
             holds,
             last_error,
             rolled_back,
+            checkpoint_warning,
             layouts: Layouts::default(),
             group_bytes,
             outgoing: Mutex::default(),
@@ -798,11 +804,12 @@ fn end(ended: &watch::Sender<Option<Error>>, error: Error) {
     });
 }
 
-/// The data that renewals report.
+/// The data that renewals report and receive.
 struct RenewalReport {
     meter: Meter,
     progress: Arc<Mutex<Option<v1::WorkerProgress>>>,
     rolled_back: Arc<Mutex<Vec<RolledBack>>>,
+    checkpoint_warning: Arc<CheckpointWarning>,
 }
 
 fn wire(lost: &RolledBack) -> v1::RolledBackPushes {
@@ -851,8 +858,8 @@ async fn renew(
             progress.get_or_insert_default().rolled_back = lost;
         }
         match coordinators.renew_session(job, session, progress, "").await {
-            Ok(true) => {}
-            Ok(false) | Err(Error::NotFound { .. }) => {
+            Ok(reply) if reply.open => report.checkpoint_warning.update(&reply.checkpoint_problem),
+            Ok(_) | Err(Error::NotFound { .. }) => {
                 return end(&ended, Error::SessionClosed(session));
             }
             Err(error) => tracing::warn!(%session, %error, "cannot renew the session"),

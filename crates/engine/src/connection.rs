@@ -33,6 +33,9 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for asking the coordinators about the cause of an error.
 const DIAGNOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time allowed for telling full servers that this process has stopped pushing.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// This process's connection to a job. Returned by [`Job::connection`](crate::Job::connection).
 ///
 /// It is cheap to clone. A clone follows the job through restores, but does not keep the process in
@@ -231,8 +234,14 @@ impl Connection {
 }
 
 /// Replaces a cluster error with the reason that the session ended, if that is the cause.
+/// After a push that a full server has rejected, prepares the session for the next loop.
 pub(crate) async fn with_session_error<T>(session: &Session, outcome: Result<T>) -> Result<T> {
     match outcome {
+        // The caller has stopped pushing. If the shards miss this, they reject one more push.
+        Err(Error::Cluster(error @ ClientError::OutOfMemory { .. })) => {
+            _ = tokio::time::timeout(RESUME_TIMEOUT, Box::pin(session.resume_pushes())).await;
+            Err(error.into())
+        }
         Err(Error::Cluster(error)) => Err(session.explain(error).await.into()),
         outcome => outcome,
     }

@@ -66,8 +66,9 @@ pub struct JobOptions {
     pub checkpoints: Option<String>,
     /// The [interval](Every) between the starts of two checkpoints. Default: `10m`.
     pub checkpoint_every: String,
-    /// The number of most recent checkpoints to keep. 0 keeps all. Default: 3.
-    pub keep_checkpoints: u32,
+    /// The number of most recent checkpoints to keep. 0 keeps all. Default: 3, and all that the
+    /// program or an operator has asked for.
+    pub keep_checkpoints: Option<u32>,
     /// A [job, checkpoint or export](Cluster::saved_model) from which a new job takes its
     /// variables and its seed. [`Job::finish_warm_start`](crate::Job::finish_warm_start) copies
     /// them once per job. A job that has other weights needs `fresh`. Default: none.
@@ -96,7 +97,7 @@ impl Default for JobOptions {
             fresh: false,
             checkpoints: None,
             checkpoint_every: "10m".into(),
-            keep_checkpoints: 3,
+            keep_checkpoints: None,
             warm_start: None,
             warm_start_variables: Vec::new(),
             warm_start_overlap: false,

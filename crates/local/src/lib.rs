@@ -4,6 +4,8 @@
 //! each as a [`Process`], and waits for their `/readyz` endpoints. Each process can then be killed,
 //! stopped, paused and restarted at the same address.
 //!
+//! Only the user who starts the cluster can connect to it, unless a certificate admits others.
+//!
 //! No process is leaked. Dropping the cluster kills the remaining processes, and the kernel kills
 //! them if this process dies without running destructors (see `spawner.rs`). This costs one
 //! thread for the lifetime of the cluster.
@@ -73,6 +75,11 @@ use spawner::Spawner;
 
 /// A little more than the servers' own limit for their final save.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// The variable with which a user can open a cluster to the other users of the machine.
+const OWN_USER_ONLY_VARIABLE: &str = "DOWNPOUR_OWN_USER_ONLY";
+/// The subdirectory that is the coordinators' `--scratch-dir`.
+const SCRATCH: &str = "scratch";
 
 /// Configuration of a local cluster.
 #[derive(Clone, Debug)]
@@ -191,6 +198,13 @@ impl LocalCluster {
             ports: Vec::new(),
             dir,
         };
+        // The coordinators of a run are added later, and its nodes share no directory.
+        if options.coordinators > 0 {
+            let scratch = cluster.dir().join(SCRATCH);
+            let created = fs::DirBuilder::new().mode(Directory::MODE).create(&scratch);
+            created.map_err(Error::io(format!("cannot create {}", scratch.display())))?;
+            cluster.coordinator_args.push(format!("--scratch-dir={}", scratch.display()));
+        }
         let addresses = cluster.addresses(2 * (options.coordinators + options.servers))?;
         let mut addresses = addresses.into_iter();
         let mut next = || addresses.next().expect("two addresses for each process");
@@ -419,6 +433,9 @@ impl LocalCluster {
         http: &str,
     ) -> Result<Process, Error> {
         args.extend(strings(&["--listen", address, "--http", http]));
+        if std::env::var_os(OWN_USER_ONLY_VARIABLE).is_none() {
+            args.push("--own-user-only".into());
+        }
         args.extend(self.supervised.then(|| process::SUPERVISED.into()));
         let program = self.program(name, binary, args)?;
         Ok(Process::new(
@@ -626,6 +643,13 @@ fn strings(args: &[&str]) -> Vec<String> {
 enum Directory {
     Temporary(TempDir),
     Kept(PathBuf),
+}
+
+impl Drop for Directory {
+    /// Deletes the models, even if the logs are kept.
+    fn drop(&mut self) {
+        _ = fs::remove_dir_all(self.path().join(SCRATCH));
+    }
 }
 
 impl Directory {

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
+use crate::host::handover::hand_over;
 use crate::host::membership::request_id;
 use crate::host::server_state::ServerState;
 
@@ -27,14 +28,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILURES_PER_LOCATION: u32 = 2;
 
 /// Freezes a job's replicas on this server, and saves the job. Retries until the deadline, because
-/// another checkpoint or an election may be in progress.
+/// another checkpoint or an election may be in progress. A job that has no location is handed over
+/// to other servers instead.
 pub(crate) async fn save(
     server: &ServerState,
     job: JobId,
     deadline: Instant,
 ) -> anyhow::Result<()> {
     let name = server.view(job).map(|view| view.spec.name.clone()).unwrap_or_default();
-    info!(job = name, "saving the last replicas of a job before stopping");
     let mut saving = FinalSave {
         server,
         job,
@@ -47,6 +48,15 @@ pub(crate) async fn save(
         last_failed: String::new(),
         is_hopeless: false,
     };
+    let mut lacks_location = saving.lacks_location().await;
+    while lacks_location.is_err() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+        lacks_location = saving.lacks_location().await;
+    }
+    if lacks_location.with_context(|| unsaved(&name))? {
+        return hand_over_or_discard(server, job, &name, deadline).await;
+    }
+    info!(job = name, "saving the last replicas of a job before stopping");
     prolong_barriers(server, job, true);
     let mut cause = anyhow!("the checkpoint is still in progress; raise --save-timeout-ms");
     while let Ok(step) = timeout_at(deadline, saving.step()).await {
@@ -61,10 +71,35 @@ pub(crate) async fn save(
         sleep(POLL_INTERVAL).await;
     }
     prolong_barriers(server, job, false);
-    Err(cause.context(format!(
+    Err(cause.context(unsaved(&name)))
+}
+
+fn unsaved(name: &str) -> String {
+    format!(
         "stopped with the last replicas of job {name:?} unsaved, so their updates since the last \
          checkpoint are lost"
-    )))
+    )
+}
+
+async fn hand_over_or_discard(
+    server: &ServerState,
+    job: JobId,
+    name: &str,
+    deadline: Instant,
+) -> anyhow::Result<()> {
+    let loss = format!(
+        "discarding the last replicas of job {name:?}, which has no checkpoint location; give it \
+         one, or start servers with --save-to"
+    );
+    info!(job = name, "handing over the last replicas of a job before stopping");
+    let Err(cause) = hand_over(server, job, deadline).await else { return Ok(()) };
+    if !server.process.config.common.supervised {
+        return Err(cause.context(loss));
+    }
+    // A supervisor stops a whole local cluster, whose unsaved models are meant to end with it.
+    warn!("{loss}");
+    freeze(server, job);
+    Ok(())
 }
 
 /// Makes the job's replicas on this server defer all pushes.
@@ -123,6 +158,13 @@ struct FinalSave<'a> {
 }
 
 impl FinalSave<'_> {
+    /// Returns true if the job exists and cannot be saved anywhere.
+    async fn lacks_location(&self) -> anyhow::Result<bool> {
+        let Some(status) = self.status().await? else { return Ok(false) };
+        let checkpoints = status.checkpoints.unwrap_or_default();
+        Ok(locations(&checkpoints, &self.server.process.config.save_to).await.is_empty())
+    }
+
     /// Looks at the job once, and starts or cancels a checkpoint. Returns true when the server may
     /// exit. Any checkpoint that started after the freeze will do, whichever process requested it.
     async fn step(&mut self) -> anyhow::Result<bool> {
@@ -161,18 +203,13 @@ impl FinalSave<'_> {
         }
         self.locations.retain(|uri| now.location(uri).is_none_or(|known| !known.taken_over));
         if self.locations.is_empty() {
-            self.is_hopeless = now.locations.iter().any(|location| location.taken_over);
+            self.is_hopeless = true;
             ensure!(
-                !self.is_hopeless,
+                now.locations.iter().all(|location| !location.taken_over),
                 "another cluster has taken over the job's checkpoint location; delete such a job \
                  before its servers stop, or start them with --save-to"
             );
-            warn!(
-                job = self.name,
-                "discarding the last replicas of a job that has no checkpoint location; start \
-                 servers with --save-to to keep such jobs"
-            );
-            return Ok(true);
+            bail!("the job's checkpoint location is gone; start servers with --save-to");
         }
         if let Some(obstacle) = obstacle {
             self.is_hopeless = true;
@@ -245,6 +282,7 @@ impl FinalSave<'_> {
             incremental: true,
             request_id: request_id(),
             barrier_timeout_ms: 0,
+            is_automatic: true,
         };
         let create = self.server.process.coordinators.call(CALL_TIMEOUT, |mut client| {
             let request = request.clone();

@@ -1,6 +1,6 @@
 //! The other servers of the cluster, and this server's connections to them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -57,6 +57,13 @@ impl Peers {
         let mut servers = Vec::from_iter(healthy.map(|node| node.server));
         servers.sort_unstable();
         servers
+    }
+
+    /// Returns the live servers that accept replicas, except `me`.
+    pub(crate) fn open(&self, me: ServerRef) -> BTreeSet<ServerRef> {
+        let nodes = self.nodes.read();
+        let open = nodes.values().filter(|node| node.alive && node.admission == Admission::Open);
+        open.map(|node| node.server).filter(|server| *server != me).collect()
     }
 
     /// Returns true if a newer incarnation of the server's node has registered.

@@ -396,10 +396,12 @@ async fn new_keys_are_rejected_if_a_backup_has_no_headroom() {
     host.on_view(JobView::clone(&view(2, route(1, 2, 1, &[1, 2]))));
     let hosted = host.hosted(KEY).expect("the shard is hosted");
     let stream = host.stream(server(2));
-    for (sequence, headroom, rows) in [(1, 0, 0), (2, 1 << 20, 2)] {
+    for (sequence, headroom, rows) in [(1, 0, 0), (2, 0, 0), (3, 1 << 20, 2)] {
         stream.headroom.store(headroom, Ordering::Relaxed);
         let mut request = a_push();
         request.parts[0].sequence = sequence;
+        // An empty push ends the rejections.
+        request.parts[0].updates.retain(|_| sequence != 2);
         push::apply(&host.process, &current, request).await.expect("well-formed");
         assert_eq!(hosted.shard.lock().state().rows(), rows);
     }

@@ -8,6 +8,7 @@ mod eviction;
 pub(crate) mod fixture;
 mod identity;
 mod learner;
+mod memory;
 mod optimizers;
 mod packs;
 mod reshard;
@@ -77,41 +78,6 @@ fn gap_is_rejected_with_the_expected_sequence_number() {
         push(&mut primary, counting(3, &[5])),
         PushOutcome::Gap { expected: 2, rollback_epoch: PrimaryEpoch(0) }
     );
-}
-
-#[test]
-fn memory_limit_rejects_only_new_keys_on_every_replica() {
-    let [mut primary, mut backup] = cluster();
-    push(&mut primary, counting(1, &[5, 9]));
-    let push_with_headroom = |shard: &mut Shard, push, push_with_headroom| {
-        shard.push(context(PrimaryEpoch(1), 1), push, Contact::Leased, push_with_headroom)
-    };
-    // The headroom covers one of the four new keys, which goes to the first table.
-    let embedding = rows(EMBEDDING, 3, &[5], 0.5);
-    let both = vec![rows(COUNTS, 1, &[1, 5, 7, 9, 11], 1.0), embedding];
-    let cost = 16 + 4 + 8;
-    let pushed = ticket(push_with_headroom(&mut primary, push_of(SESSION, 2, both), cost));
-    let rejection = Rejection { reason: RejectionReason::MemoryLimit, variable: COUNTS };
-    assert_eq!(pushed.rejection, Some(rejection));
-    let rejected_keys = primary.take_effects().rejected_keys;
-    assert_eq!(rejected_keys, Some(RejectedNewKeys { keys: 3, first: (COUNTS, 7) }));
-    let none = ticket(push_with_headroom(&mut primary, counting(3, &[12]), 0));
-    assert_eq!(
-        none.rejection,
-        Some(rejection),
-        "a push whose keys are all rejected still consumes its sequence number"
-    );
-    let known = ticket(push_with_headroom(&mut primary, counting(4, &[1, 5]), 0));
-    assert_eq!(known.rejection, None);
-    let counts = |shard: &Shard| [1, 5, 7, 9, 11, 12].map(|key| count(shard, key));
-    assert_eq!(counts(&primary), [2.0, 3.0, 0.0, 2.0, 0.0, 0.0]);
-    replicate(&mut primary, &mut backup);
-    assert_eq!(encoded(&primary), encoded(&backup));
-    let repeat = ticket(push(&mut primary, counting(2, &[7])));
-    assert_eq!((repeat.duplicate, repeat.rejection), (true, Some(rejection)));
-    assert_eq!(primary.state().rows(), 3, "rejected keys have no rows");
-    let updates = backup.state().row_updates;
-    assert_eq!((updates.dropped, updates.total), (4, 11));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! requests, the program itself) is *sampled* as the rest of the resident memory. Its recent peak
 //! is used, because it fluctuates between samples.
 //!
-//! Only new keys are rejected, unless their table evicts. Initial values of dense variables are
+//! Only pushes with new keys are rejected. Initial values of dense variables are
 //! always accepted, because they are small and known in advance. Replicated records are always
 //! accepted too, because backups report their headroom to the primary, which admitted them.
 //! Contributions to rounds have their own limit and are exempt here, because a round cannot end

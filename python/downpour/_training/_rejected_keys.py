@@ -1,4 +1,4 @@
-"""What a job has lost because its servers had no memory for new keys."""
+"""What the tables that evict have lost because their servers had no memory for new keys."""
 
 from typing import TypedDict
 

@@ -34,6 +34,9 @@ pub struct BeginCheckpoint {
     /// The number of shards that the job gets when the checkpoint completes, or 0 to keep them.
     #[prost(uint32, tag = "7")]
     pub shards: u32,
+    /// See [`v1::CreateCheckpointRequest`].
+    #[prost(bool, tag = "8")]
+    pub is_automatic: bool,
 }
 
 /// Command that chooses the servers that load a job's new shards from its open checkpoint.
@@ -98,6 +101,7 @@ pub struct CheckpointStart {
     pub clock: u64,
     pub barrier_timeout_ms: u64,
     pub shards: u32,
+    pub is_automatic: bool,
 }
 
 /// Validated form of [`EndCheckpoint`].
@@ -122,6 +126,7 @@ impl TryFrom<BeginCheckpoint> for CheckpointStart {
             clock,
             barrier_timeout_ms,
             shards,
+            is_automatic,
         } = begin;
         let request: CheckpointSpec =
             request.ok_or_else(|| Invalid::new("request", "is required"))?.into();
@@ -140,6 +145,7 @@ impl TryFrom<BeginCheckpoint> for CheckpointStart {
             clock,
             barrier_timeout_ms,
             shards,
+            is_automatic,
         })
     }
 }

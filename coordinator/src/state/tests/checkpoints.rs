@@ -32,6 +32,7 @@ pub(crate) fn start_in(uri: &str, name: &str) -> Command {
         clock: 0,
         barrier_timeout_ms: 0,
         shards: 0,
+        is_automatic: false,
     })
 }
 

@@ -272,6 +272,7 @@ fn checkpoint(cluster: &Cluster, job: JobId, session: SessionId, kind: u8) -> Co
             clock,
             barrier_timeout_ms,
             shards: 0,
+            is_automatic: true,
         };
         return Command::BeginCheckpoint(start);
     };

@@ -37,6 +37,33 @@ pub struct CheckpointOptions<'a> {
     pub barrier_timeout: Duration,
 }
 
+impl<'a> CheckpointOptions<'a> {
+    /// Returns the options of an incremental checkpoint in `uri`, without a barrier.
+    #[must_use]
+    pub fn incremental(uri: &'a str) -> Self {
+        Self { uri, incremental: true, barrier_timeout: Duration::ZERO }
+    }
+}
+
+/// Why a checkpoint is taken. The methods that have no such argument take automatic ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckpointOrigin {
+    /// Downpour needs it, and retention may delete it.
+    Automatic,
+    /// A user has asked for it. Default retention leaves it alone.
+    Requested,
+}
+
+impl CheckpointProgress {
+    /// Logs the problem, if there is one and `has_warned` is false. A server retries for minutes.
+    pub fn warn_once(&self, has_warned: &mut bool) {
+        if let Some(problem) = self.problem.as_ref().filter(|_| !*has_warned) {
+            *has_warned = true;
+            tracing::warn!("waiting for a checkpoint that is failing {problem}; it is retried");
+        }
+    }
+}
+
 /// What [`Coordinators::take_checkpoint_with`] is waiting for.
 #[derive(Clone, Copy, Debug)]
 pub enum CheckpointStage<'a> {
@@ -49,6 +76,15 @@ pub enum CheckpointStage<'a> {
     },
     /// The requested checkpoint is in progress.
     Saving(&'a CheckpointProgress),
+}
+
+impl<'a> CheckpointStage<'a> {
+    /// Returns the progress of the checkpoint that is being waited for.
+    #[must_use]
+    pub fn progress(self) -> &'a CheckpointProgress {
+        let (Self::Queued { progress, .. } | Self::Saving(progress)) = self;
+        progress
+    }
 }
 
 impl Coordinators {
@@ -81,12 +117,28 @@ impl Coordinators {
         incremental: bool,
         barrier_timeout: Duration,
     ) -> Result<v1::CreateCheckpointResponse, Error> {
+        let options = CheckpointOptions { uri, incremental, barrier_timeout };
+        self.create_checkpoint_with(job, options, CheckpointOrigin::Automatic).await
+    }
+
+    /// Starts the checkpoint that `options` describes.
+    ///
+    /// # Errors
+    /// See [`Coordinators::create_checkpoint_with_barrier`].
+    pub async fn create_checkpoint_with(
+        &self,
+        job: JobId,
+        options: CheckpointOptions<'_>,
+        origin: CheckpointOrigin,
+    ) -> Result<v1::CreateCheckpointResponse, Error> {
+        let CheckpointOptions { uri, incremental, barrier_timeout } = options;
         let request = v1::CreateCheckpointRequest {
             job: job.0,
             uri: uri.into(),
             incremental,
             request_id: self.request_id(),
             barrier_timeout_ms: barrier_timeout.as_millis() as u64,
+            is_automatic: origin == CheckpointOrigin::Automatic,
         };
         self.with_extra_timeout(STORE_TIMEOUT)
             .call("create checkpoint", |mut member| {
@@ -109,7 +161,7 @@ impl Coordinators {
         timeout: Duration,
     ) -> Result<v1::EndedCheckpoint, Error> {
         let options = CheckpointOptions { uri, incremental, barrier_timeout: Duration::ZERO };
-        self.take_checkpoint_with(job, options, timeout, |_| ()).await
+        self.take_checkpoint_with(job, options, CheckpointOrigin::Automatic, timeout, |_| ()).await
     }
 
     /// Like [`Coordinators::take_checkpoint`], but with an optional barrier, and reports each stage
@@ -121,15 +173,15 @@ impl Coordinators {
         &self,
         job: JobId,
         options: CheckpointOptions<'_>,
+        origin: CheckpointOrigin,
         timeout: Duration,
         mut report: impl FnMut(CheckpointStage<'_>),
     ) -> Result<v1::EndedCheckpoint, Error> {
-        let CheckpointOptions { uri, incremental, barrier_timeout } = options;
+        let CheckpointOptions { uri, barrier_timeout, .. } = options;
+        let is_requested = origin == CheckpointOrigin::Requested;
         let deadline = Instant::now() + timeout;
         loop {
-            let created =
-                self.create_checkpoint_with_barrier(job, uri, incremental, barrier_timeout).await;
-            let name = match created {
+            let name = match self.create_checkpoint_with(job, options, origin).await {
                 Err(Error::Rejected { code: RejectionKind::Conflict, .. })
                     if Instant::now() < deadline =>
                 {
@@ -140,8 +192,10 @@ impl Coordinators {
             };
             let saving = |progress: &CheckpointProgress| report(CheckpointStage::Saving(progress));
             let ended = self.wait_for_checkpoint(job, &name, timeout, saving).await?;
-            // A later checkpoint has at least the same pushes, but perhaps no barrier.
-            let is_substitute = !barrier_timeout.is_zero() && ended.checkpoint != name;
+            // A later checkpoint has at least the same pushes, but perhaps no barrier, and
+            // retention may delete it.
+            let is_substitute =
+                (is_requested || !barrier_timeout.is_zero()) && ended.checkpoint != name;
             let may_begin_again = ended.gave_way && Instant::now() < deadline;
             if !is_substitute && !may_begin_again {
                 return Ok(ended);

@@ -373,7 +373,7 @@ impl Coordinators {
         .await
     }
 
-    /// Renews a session. Returns false if it is closed. `barrier` names the checkpoint whose
+    /// Renews a session, unless it is closed. `barrier` names the checkpoint whose
     /// barrier the session is waiting at, or is empty; see [`v1::RenewSessionRequest`].
     ///
     /// # Errors
@@ -384,18 +384,16 @@ impl Coordinators {
         session: SessionId,
         progress: Option<v1::WorkerProgress>,
         barrier: &str,
-    ) -> Result<bool, Error> {
+    ) -> Result<v1::RenewSessionResponse, Error> {
         let job = job.0;
         let session = session.0;
         let request =
             v1::RenewSessionRequest { job, session, progress, barrier_checkpoint: barrier.into() };
-        let reply = self
-            .call("renew session", |mut member| {
-                let request = request.clone();
-                async move { member.renew_session(request).await }
-            })
-            .await?;
-        Ok(reply.open)
+        self.call("renew session", |mut member| {
+            let request = request.clone();
+            async move { member.renew_session(request).await }
+        })
+        .await
     }
 
     /// Closes a session.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use downpour_core::id::{ServerRef, SessionId, ShardId};
+use downpour_core::protocol::dedup::RejectionReason;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 use prost::Message;
@@ -329,7 +330,8 @@ impl Pusher {
         while self.tasks.try_join_next().is_some() {}
         for (push, outcome) in self.outbox.take_completed() {
             if let Some((ticket, _permit)) = self.waiting.remove(&push) {
-                let _ = ticket.send(outcome);
+                let _ =
+                    ticket.send(outcome.and_then(|outcome| check_memory(outcome, &self.changes)));
             }
         }
         for (push, done) in std::mem::take(&mut self.flushes) {
@@ -355,6 +357,22 @@ impl Pusher {
             *self.last_error.lock() = describe(stall, &self.changes.borrow());
         }
     }
+}
+
+/// Fails if a shard has rejected its whole part for lack of memory.
+fn check_memory(
+    outcome: PushOutcome,
+    state: &watch::Receiver<Arc<JobState>>,
+) -> Result<PushOutcome, Error> {
+    let mut rejections = outcome.rejections.iter();
+    let Some(&(shard, rejection)) =
+        rejections.find(|(_, rejection)| rejection.reason == RejectionReason::OutOfMemory)
+    else {
+        return Ok(outcome);
+    };
+    let state = state.borrow();
+    let table = state.view.variable(rejection.variable).map(|table| table.spec.name.clone());
+    Err(Error::OutOfMemory { shard, table: table.unwrap_or_default() })
 }
 
 fn routes(state: &JobState) -> impl Iterator<Item = Route> {

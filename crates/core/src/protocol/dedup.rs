@@ -33,8 +33,12 @@ pub enum RejectionReason {
     UnknownVariable,
     /// The update does not match the variable's definition.
     WrongShape,
-    /// The server is at its memory limit and rejected new keys. The rest of the push was applied.
+    /// The server is at its memory limit, and rejected new keys of an assignment or of a table that
+    /// evicts. The rest of the push was applied.
     MemoryLimit,
+    /// The server has no memory for the new keys of any other table, or the push follows one that
+    /// was rejected for this reason. An empty push ends these rejections.
+    OutOfMemory,
     /// The push contributed to a round that had already ended. The rest of the push was applied.
     RoundOver,
     /// The contributions to the round exceed the server's limit.
@@ -51,6 +55,7 @@ impl fmt::Display for RejectionReason {
                 "new keys were rejected: the server is at its memory limit (existing keys were \
                  updated)"
             }
+            Self::OutOfMemory => "the server has no memory for new keys",
             Self::RoundOver => "the round that the push contributed to had already ended",
             Self::RoundTooLarge => {
                 "the contributions to one round exceed the server's limit: use more shards, \
@@ -134,8 +139,12 @@ impl SessionState {
     /// there is no contribution to wait for.
     #[must_use]
     pub fn last_push_was_late(&self) -> bool {
+        self.last_rejection().is_some_and(|last| last.reason == RejectionReason::RoundOver)
+    }
+
+    fn last_rejection(&self) -> Option<Rejection> {
         let last = self.rejections.back().filter(|(number, _)| *number == self.last);
-        last.is_some_and(|(_, rejection)| rejection.reason == RejectionReason::RoundOver)
+        last.map(|(_, rejection)| *rejection)
     }
 }
 
@@ -188,6 +197,12 @@ impl DedupTable {
                 rejection: rejection.map(|(_, rejection)| *rejection),
             }
         }
+    }
+
+    /// Returns the rejection of the last push of `session`, if it has one.
+    #[must_use]
+    pub fn last_rejection(&self, session: SessionId) -> Option<Rejection> {
+        self.sessions.get(&session)?.last_rejection()
     }
 
     /// Returns the next sequence number expected from `session`.

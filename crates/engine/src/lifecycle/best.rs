@@ -3,11 +3,14 @@
 //! A restore replaces the job, which ends its sessions. Each worker therefore leaves the job first,
 //! and joins its replacement afterward.
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use downpour_checkpoint::manifest::validation_id;
+use downpour_client::CheckpointOrigin;
 use downpour_core::setting::Setting;
 use downpour_model::properties::{BEST_VALIDATION, LAST_IMPORT};
 use downpour_proto::v1;
@@ -24,13 +27,19 @@ use crate::{Error, Result};
 pub(super) const NEVER_EPOCHS: u64 = u64::MAX;
 
 impl Cluster {
-    /// Creates the directory in which a job without checkpoints
-    /// keeps its best model, and returns its URI. It is in `out`, or else in the user's state
-    /// directory. Call this before `fresh` deletes a job.
+    /// Creates the directory in which a job without checkpoints keeps its best model, and returns
+    /// its URI. It is in `out`, or else in the directory that ends with a local cluster, or else in
+    /// the user's state directory. Call this before `fresh` deletes a job.
     ///
     /// # Errors
     /// Fails if the cluster is on other machines or the directory cannot be created.
     pub fn default_best_location(&self, out: Option<&Path>) -> Result<String> {
+        if out.is_none() {
+            let scratch = self.block_on(self.coordinators().cluster())??.scratch_location;
+            if !scratch.is_empty() {
+                return Ok(scratch);
+            }
+        }
         let Some(dir) = default_dir(self.coordinators().addresses(), out) else {
             return Err(Error::usage(format!(
                 "keeping the best model requires a checkpoint location that the servers can \
@@ -38,7 +47,10 @@ impl Cluster {
                 Setting::Checkpoints
             )));
         };
-        std::fs::create_dir_all(&dir).map_err(|error| Error::write(&dir, error))?;
+        // The user has not chosen the state directory, so only they may read the model there.
+        let mode = if out.is_some() { 0o777 } else { 0o700 };
+        let created = DirBuilder::new().recursive(true).mode(mode).create(&dir);
+        created.map_err(|error| Error::write(&dir, error))?;
         Ok(super::temporary::parse_location(&dir.to_string_lossy())?.uri().into())
     }
 }
@@ -107,7 +119,7 @@ impl BestModel {
         self.checkpointer.set_schedule(&Checkpoints {
             to,
             every: Every::Epochs(NEVER_EPOCHS),
-            keep: 1,
+            keep: Some(1),
         })
     }
 
@@ -135,6 +147,7 @@ impl BestModel {
             connection.cluster().coordinators(),
             connection.session().job(),
             &uri,
+            CheckpointOrigin::Automatic,
         );
         let checkpoint = connection.cluster().block_on_interruptible(saved)?;
         Ok(v1::BestCheckpoint { uri, job: connection.job_name(), checkpoint })

@@ -9,6 +9,7 @@ use downpour_client::{
 use downpour_core::model::spec::JobSpec;
 use downpour_core::protocol::consistency::Consistency;
 use downpour_core::setting::Setting;
+use downpour_proto::v1;
 
 use super::{
     Checkpointer, Checkpoints, TemporaryJob, WarmStart, WarmStarter, best, checkpoints,
@@ -20,6 +21,8 @@ use crate::options::JobOptions;
 
 /// Default number of shards.
 const SHARDS_DEFAULT: u32 = 64;
+/// Default number of replicas, if as many servers accept them. The job then survives a restart.
+const REPLICAS_DEFAULT: u32 = 2;
 
 /// A builder that joins a job, or creates it if it does not exist. Returned by [`Cluster::job`].
 #[must_use = "call `open`"]
@@ -32,6 +35,7 @@ pub struct JobBuilder {
     pub(super) seed: Option<u64>,
     pub(super) seed_if_new: u64,
     pub(super) shards_if_new: u32,
+    pub(super) replicas_if_new: u32,
     pub(super) consistency: Option<Consistency>,
     pub(super) compression: Option<bool>,
     pub(super) staleness_correction: bool,
@@ -84,6 +88,7 @@ impl JobBuilder {
             seed: None,
             seed_if_new: 0,
             shards_if_new: SHARDS_DEFAULT,
+            replicas_if_new: 1,
             consistency: None,
             compression: None,
             staleness_correction: true,
@@ -156,6 +161,9 @@ impl JobBuilder {
             downpour_node::trace::init("downpour-worker", Some(&self.session.name), None);
         }
         let pinned = self.check_warm_start()?;
+        if self.replicas.is_none() && !self.must_exist {
+            self.replicas_if_new = self.cluster.block_on_interruptible(self.default_replicas())?;
+        }
         let coordinators = self.cluster.coordinators();
         let options = self.session.clone();
         let opening = async {
@@ -206,6 +214,13 @@ impl JobBuilder {
                 Err(ClientError::JobMismatch { job, field: "shards", .. }) if is_accepted => {
                     Session::open(coordinators, &ClientJob::Existing(job), options).await?
                 }
+                // Another worker has created the job, and has counted other servers.
+                Err(ClientError::JobMismatch { job, field: "replicas", .. })
+                    if self.replicas.is_none() =>
+                {
+                    let spec = self.spec(Some(coordinators.job(&job).await?.spec));
+                    Session::open(coordinators, &ClientJob::Create(spec), options).await?
+                }
                 opened => opened?,
             };
             Ok::<_, ClientError>(session)
@@ -243,13 +258,27 @@ impl JobBuilder {
         })
     }
 
+    /// Returns the number of replicas that this worker would give a new job.
+    async fn default_replicas(&self) -> std::result::Result<u32, ClientError> {
+        let coordinators = self.cluster.coordinators();
+        // The whole cluster's status is large, and only the worker that creates a job needs it.
+        if !self.start_over && status::fetch(coordinators, &self.name).await?.is_some() {
+            return Ok(1);
+        }
+        self.cluster.wait_for_servers(1).await?;
+        let nodes = coordinators.cluster().await?.nodes;
+        let open =
+            nodes.iter().filter(|node| node.alive && node.admission() == v1::Admission::Open);
+        Ok((open.count() as u32).clamp(1, REPLICAS_DEFAULT))
+    }
+
     /// Builds the job spec. Options that were not set come from the existing job, or else from the
     /// defaults. An existing job keeps its number of shards, which an operator may have changed.
     pub(super) fn spec(&self, known: Option<JobSpec>) -> JobSpec {
         let known = known.unwrap_or_else(|| JobSpec {
             name: self.name.clone(),
             shards: self.shards.unwrap_or(self.shards_if_new),
-            replicas: 1,
+            replicas: self.replicas_if_new,
             min_in_sync: 1,
             seed: self.seed_if_new,
         });

@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use downpour_client::{Coordinators, Error, RejectionKind};
+use downpour_client::{
+    CheckpointOptions, CheckpointOrigin, CheckpointProgress, CheckpointStage, Coordinators, Error,
+    RejectionKind,
+};
 use downpour_core::id::JobId;
 use downpour_core::setting::Setting;
 use downpour_proto::v1;
@@ -23,10 +26,13 @@ pub(crate) struct Checkpoints {
     /// Interval between the starts of consecutive checkpoints. Steps are those of the fastest
     /// worker, which the servers report every two seconds.
     pub every: Every,
-    /// Number of most recent checkpoints to keep. 0 keeps all.
-    pub keep: u32,
+    /// Number of most recent checkpoints to keep. 0 keeps all. `None` keeps [`KEEP_DEFAULT`], and
+    /// all that a user has asked for.
+    pub keep: Option<u32>,
 }
 
+/// Number of most recent checkpoints that are kept by default.
+const KEEP_DEFAULT: u32 = 3;
 /// Interval between attempts to save while another checkpoint is in progress.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Time allowed for a checkpoint to complete.
@@ -49,19 +55,25 @@ pub(crate) async fn check_location(
 }
 
 /// Takes a checkpoint, waits until it is complete and returns its name. If another checkpoint is in
-/// progress, this one starts after it.
+/// progress, this one starts after it. Warns if either is failing.
 pub(crate) async fn save(
     coordinators: &Coordinators,
     job: JobId,
     uri: &str,
+    origin: CheckpointOrigin,
 ) -> Result<String, Error> {
-    completed(coordinators.take_checkpoint(job, uri, true, SAVE_TIMEOUT).await?)
+    let mut has_warned = false;
+    let report = |stage: CheckpointStage<'_>| stage.progress().warn_once(&mut has_warned);
+    let options = CheckpointOptions::incremental(uri);
+    completed(coordinators.take_checkpoint_with(job, options, origin, SAVE_TIMEOUT, report).await?)
 }
 
 /// Like [`save`], but fails with a conflict if another checkpoint is in progress.
 async fn save_once(coordinators: &Coordinators, job: JobId, uri: &str) -> Result<(), Error> {
     let name = coordinators.create_checkpoint(job, uri, true).await?.checkpoint;
-    completed(coordinators.wait_for_checkpoint(job, &name, SAVE_TIMEOUT, |_| ()).await?).map(drop)
+    let mut has_warned = false;
+    let report = |progress: &CheckpointProgress| progress.warn_once(&mut has_warned);
+    completed(coordinators.wait_for_checkpoint(job, &name, SAVE_TIMEOUT, report).await?).map(drop)
 }
 
 /// Takes and schedules a job's checkpoints. Returned by
@@ -126,7 +138,8 @@ impl Checkpointer {
     ) -> crate::Result<()> {
         let mut schedule = v1::CheckpointSchedule {
             uri: to.clone(),
-            keep: *keep,
+            keep: keep.unwrap_or(KEEP_DEFAULT),
+            deletes_requested: keep.is_some(),
             ..v1::CheckpointSchedule::default()
         };
         match *every {
@@ -142,7 +155,8 @@ impl Checkpointer {
     }
 
     /// Takes a checkpoint in the configured location, waits until it is complete and returns its
-    /// name. Returns `None` if checkpoints are not configured.
+    /// name. Returns `None` if checkpoints are not configured. Retention deletes it only if
+    /// [`keep_checkpoints`](crate::options::JobOptions::keep_checkpoints) is set.
     ///
     /// # Errors
     /// Fails if the checkpoint cannot be written or does not complete within 15 minutes.
@@ -155,11 +169,29 @@ impl Checkpointer {
     /// # Errors
     /// Fails as [`Self::save`] does.
     pub fn save_to(&self, to: &str) -> crate::Result<String> {
+        self.save_as(to, CheckpointOrigin::Requested)
+    }
+
+    /// Like [`Self::save`], for the checkpoint with which every run ends. Retention treats it like
+    /// a periodic one.
+    ///
+    /// # Errors
+    /// Fails as [`Self::save`] does.
+    pub fn save_final(&self) -> crate::Result<Option<String>> {
+        self.location().map(|to| self.save_as(to, CheckpointOrigin::Automatic)).transpose()
+    }
+
+    fn save_as(&self, to: &str, origin: CheckpointOrigin) -> crate::Result<String> {
         let to = temporary::parse_location(to)?;
         self.connection.wait_for_pushes()?;
         let coordinators = self.connection.cluster().coordinators();
         let session = self.connection.session();
-        Ok(self.connection.cluster().block_on(save(coordinators, session.job(), to.uri()))??)
+        Ok(self.connection.cluster().block_on(save(
+            coordinators,
+            session.job(),
+            to.uri(),
+            origin,
+        ))??)
     }
 
     /// Returns the location of the job's periodic checkpoints, which an operator may have set.
@@ -174,7 +206,12 @@ impl Checkpointer {
         let Some(uri) = self.periodic_location()? else { return Ok(None) };
         let cluster = self.connection.cluster();
         let job = self.connection.session().job();
-        Ok(Some(cluster.block_on(save(cluster.coordinators(), job, &uri))??))
+        Ok(Some(cluster.block_on(save(
+            cluster.coordinators(),
+            job,
+            &uri,
+            CheckpointOrigin::Automatic,
+        ))??))
     }
 
     /// Ensures that a checkpoint has the current run, and `with_tasks` its tasks so far, if the job

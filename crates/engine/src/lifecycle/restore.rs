@@ -192,10 +192,9 @@ async fn verify(checkpoint: &CheckpointId) -> Result<()> {
     // The cluster may have access that this process lacks. If not, it reports the cause.
     let Ok(store) = Store::connect(&checkpoint.uri, Access::Read).await else { return Ok(()) };
     let repository = Repository::new(store);
-    let Ok(mut manifest) = repository.manifest(&checkpoint.job, &name).await else { return Ok(()) };
+    let Ok(manifest) = repository.manifest(&checkpoint.job, &name).await else { return Ok(()) };
     require_finished(&format!("checkpoint {name}"), &manifest.claims)?;
-    // A damaged attachment costs only its property, as in any other restore.
-    manifest.properties = repository.restorable_properties(&manifest).await?;
+    repository.require_attachments(&manifest).await?;
     Ok(repository.verify(manifest, |_, _| ()).await?)
 }
 

@@ -1,23 +1,26 @@
-//! Tells a run that the servers have rejected new keys. The shards count them, so every worker gets
-//! the figures of the whole job (docs/internals/protocol.md 2.2).
+//! Ends a loop whose servers have had no memory for new keys (docs/internals/protocol.md 2.2).
+//!
+//! A table that evicts loses those gradients, and the run reports that. The shards count them, so
+//! every worker gets the figures of the whole job. For any other table, the loop fails.
 
 use std::fmt;
 use std::time::Duration;
 
+use downpour_client::Error as ClientError;
 use downpour_core::protocol::progress::RowUpdates;
 use serde::Serialize;
 
 use super::Steps;
 use crate::connection::with_session_error;
-use crate::{Job, Result};
+use crate::{Error, Job, Result};
 
 /// How long a loop that has ended waits for the counts. A failover takes much less.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const REMEDY: &str = "give the servers more memory or a disk for rows, add servers, or limit the \
-                      tables with a budget (`max_bytes`) or admission (`admit_after`)";
+                      tables with a smaller budget (`max_bytes`) or admission (`admit_after`)";
 
-/// What a job has lost because its servers had no memory for new keys. It covers all workers, loops
-/// and restarts, and is saved in checkpoints.
+/// What the tables that evict have lost because their servers had no memory for new keys, and no
+/// row to evict. It covers all workers, loops and restarts, and is saved in checkpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct RejectedKeys {
     /// The number of row gradients that were dropped. A key counts once for each step that has it.
@@ -62,11 +65,29 @@ impl Steps {
     /// comes later, and would forget the keys that made the model worse.
     pub(super) fn end(&mut self) -> Result<()> {
         let was_training = self.context.trains && self.pipeline.is_some();
-        self.shut_down()?;
+        let has_position = self.tasks.is_some();
+        let ended = self.shut_down();
+        if has_position && matches!(ended, Err(Error::Cluster(ClientError::OutOfMemory { .. }))) {
+            self.save_position();
+        }
+        ended?;
         if was_training {
             self.rejected_keys = self.job.report_rejected_keys(TIMEOUT)?;
+            if let Some(warning) = self.job.session().checkpoint_warning() {
+                self.job.warning_log().update("failing checkpoints", &warning);
+            }
         }
         Ok(())
+    }
+
+    /// Saves a run that has run out of memory, because larger servers are usually new ones. A
+    /// process group could not store its dense weights in the middle of a step.
+    fn save_position(&self) {
+        if !self.job.session().is_in_group()
+            && let Err(error) = self.job.checkpointer().save_periodic()
+        {
+            tracing::warn!("cannot save the job, which resumes from its last checkpoint: {error}");
+        }
     }
 }
 
@@ -81,7 +102,7 @@ impl Job {
         let session = self.session();
         let read = Box::pin(async {
             let updates = session.row_updates().await;
-            with_session_error(session, updates.map_err(crate::Error::from)).await
+            with_session_error(session, updates.map_err(Error::from)).await
         });
         Ok(self.warn_of_rejected_keys(self.cluster().block_on_interruptible(read)?))
     }

@@ -44,7 +44,7 @@ impl Workspace {
             checkpoints: Some(format!("file://{}", self.path("checkpoints").display())),
             // Only the test takes checkpoints.
             checkpoint_every: "1h".into(),
-            keep_checkpoints: 0,
+            keep_checkpoints: Some(0),
             ..with_shards(2)
         };
         let cluster =

@@ -41,7 +41,8 @@ impl ShardState {
     ///
     /// The push is either rejected entirely (the server may have marked it so already), or each
     /// update gets its learning rate, step count and powers of beta. New keys are admitted as long
-    /// as they fit into `headroom`, the bytes that new rows may use.
+    /// as they fit into `headroom`, the bytes that new rows may use. If a gradient would be lost
+    /// for a table that does not evict, the push is rejected entirely.
     #[must_use]
     pub fn resolve(&self, push: Push, headroom: u64) -> (Push, Option<RejectedNewKeys>) {
         self.resolve_with(push, headroom, &[])
@@ -81,8 +82,22 @@ impl ShardState {
             return rejected(push, RejectionReason::RoundTooLarge, variable);
         }
         let rejected_keys = self.admit(&mut push, headroom, freed);
+        if let Some(Rejection { reason: reason @ RejectionReason::OutOfMemory, variable }) =
+            push.rejection
+        {
+            return (rejected(push, reason, variable).0, rejected_keys);
+        }
         push.rejection = late.or(push.rejection);
         (push, rejected_keys)
+    }
+
+    /// Returns the rejection of a push that follows one for which there was no memory. Its mark
+    /// would make the shard drop the earlier step when that is trained again. The client sends an
+    /// empty push once it has stopped.
+    pub(crate) fn lasting_rejection(&self, push: &Push) -> Option<Rejection> {
+        let last = self.dedup_table.last_rejection(push.session)?;
+        let is_empty = push.updates.is_empty() && push.steps.is_empty() && push.trained.is_none();
+        (last.reason == RejectionReason::OutOfMemory && !is_empty).then_some(last)
     }
 
     /// Returns true for the gradients of a frozen variable.
@@ -189,7 +204,7 @@ impl ShardState {
         growth.into_iter().filter_map(rows).collect()
     }
 
-    /// Removes the new keys that do not fit from a push, and records the partial rejection.
+    /// Removes the new keys that do not fit from a push, and records the rejection.
     fn admit(
         &self,
         push: &mut Push,
@@ -202,6 +217,7 @@ impl ShardState {
         let mut rejected_keys: Option<RejectedNewKeys> = None;
         let mut refused = BTreeMap::new();
         let mut dropped_rows = 0;
+        let mut starved = None;
         for list in push.sorted_lists(|_| true) {
             let variable = list.variable();
             let Some(table) = self.table(variable) else { continue };
@@ -215,10 +231,16 @@ impl ShardState {
                 rejected_keys.get_or_insert(RejectedNewKeys { keys: 0, first: (variable, first) });
             sum.keys += rejected.len() as u64;
             // An assignment that does not fit fails instead.
-            if list.is_gradient() {
+            if list.is_gradient() && table.evicts() {
                 dropped_rows += rejected.len() as u64;
+            } else if list.is_gradient() {
+                starved.get_or_insert(variable);
             }
             refused.insert(variable, rejected);
+        }
+        if let Some(variable) = starved {
+            push.rejection = Some(Rejection { reason: RejectionReason::OutOfMemory, variable });
+            return rejected_keys;
         }
         push.remove_rows(&refused);
         push.dropped_rows = dropped_rows;

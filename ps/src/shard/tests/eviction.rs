@@ -194,13 +194,14 @@ fn table_that_evicts_accepts_new_keys_at_the_memory_limit() {
     assert_eq!((shard.state().rows(), shard.take_effects().evicted_rows), (10, [0, 0, 2]));
     // The freed memory is not for other tables, and an invalid push evicts nothing.
     let both = vec![rows(COUNTS, 1, &[30], 1.0), rows(EMBEDDING, 3, &[30], 1.0)];
-    assert_eq!(reason(send(&mut shard, both, 0)), Some(RejectionReason::MemoryLimit));
+    assert_eq!(reason(send(&mut shard, both, 0)), Some(RejectionReason::OutOfMemory));
+    assert_eq!(send(&mut shard, Vec::new(), 0), None);
     let invalid = vec![rows(COUNTS, 1, &[31], f32::NAN)];
     assert_eq!(reason(send(&mut shard, invalid, 0)), Some(RejectionReason::NotFinite));
-    assert_eq!((shard.state().rows(), count(&shard, 30)), (10, 1.0));
+    assert_eq!((shard.state().rows(), count(&shard, 30)), (9, 0.0));
     set(&mut shard, COUNTS, "eviction=none");
     let refused = send(&mut shard, vec![rows(COUNTS, 1, &[40], 1.0)], 0);
-    assert_eq!(reason(refused), Some(RejectionReason::MemoryLimit));
+    assert_eq!(reason(refused), Some(RejectionReason::OutOfMemory));
 }
 
 #[test]

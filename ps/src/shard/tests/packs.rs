@@ -106,7 +106,7 @@ fn pack_has_the_effect_of_one_update_per_table() {
     };
     let [mut packed, mut backup] = replicas();
     let [mut separate, _] = replicas();
-    let mut partial_rejections = 0;
+    let mut rejections = 0;
     for step in 0..60 {
         let is_in_round = step % 5 == 4;
         let encoding = Encoding::RowGradients.when(step % 2 == 1 && !is_in_round);
@@ -124,8 +124,13 @@ fn pack_has_the_effect_of_one_update_per_table() {
         }
         let rejection = send(&mut packed, packs, headroom);
         assert_eq!(rejection, send(&mut separate, updates, headroom), "step {step}");
-        assert!(rejection.is_none_or(|rejection| rejection.is_partial()), "{rejection:?}");
-        partial_rejections += usize::from(rejection.is_some());
+        if let Some(Rejection { reason, .. }) = rejection {
+            assert!(matches!(reason, RejectionReason::MemoryLimit | RejectionReason::OutOfMemory));
+            rejections += 1;
+            for shard in [&mut packed, &mut separate] {
+                assert_eq!(send(shard, Vec::new(), 0), None);
+            }
+        }
         if is_in_round {
             for shard in [&mut packed, &mut separate] {
                 let round = Round::new(step, [SESSION].into());
@@ -138,7 +143,7 @@ fn pack_has_the_effect_of_one_update_per_table() {
         assert!(encoded(&packed) == encoded(&backup), "step {step}");
     }
     let effects = packed.take_effects();
-    assert!(partial_rejections > 0 && effects.unadmitted_keys > 0 && effects.evicted_rows[1] > 0);
+    assert!(rejections > 0 && effects.unadmitted_keys > 0 && effects.evicted_rows[1] > 0);
     assert_eq!(packed.state.table_mut(FROZEN).map(|(table, _)| table.rows()), Some(0));
 }
 

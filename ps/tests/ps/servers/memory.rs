@@ -124,15 +124,15 @@ impl Client {
         Client { shard, incarnation: server.incarnation, sequence: 1, round: None }
     }
 
-    /// Pushes `bytes` of values for new keys. Returns the first key of the first partly rejected
-    /// push and the last key of the last one. The leading keys of such a push may have been
-    /// accepted.
+    /// Pushes `bytes` of values for new keys. Returns the first key of the first rejected push and
+    /// the last key of the last one.
     async fn fill(&mut self, bytes: u64) -> (u64, u64) {
         let mut rejected = None;
         for first in (0..bytes / (DIM * 4) as u64).step_by(KEYS as usize) {
             if let Some(rejection) = self.push(first..first + KEYS).await.rejection {
-                let reason = v1::RejectionReason::MemoryLimit;
+                let reason = v1::RejectionReason::OutOfMemory;
                 assert_eq!((rejection.reason(), rejection.variable), (reason, 1));
+                assert_eq!(self.send(Vec::new()).await.rejection, None);
                 let (from, _) = rejected.unwrap_or((first, 0));
                 rejected = Some((from, first + KEYS - 1));
             }
@@ -154,13 +154,16 @@ impl Client {
                 v1::update::Body::Contribution(v1::Contribution { round, body })
             }
         };
-        let update = v1::Update { variable: 1, body: Some(body), ..Default::default() };
+        self.send(vec![v1::Update { variable: 1, body: Some(body), ..Default::default() }]).await
+    }
+
+    async fn send(&mut self, updates: Vec<v1::Update>) -> v1::PushOutcome {
         loop {
             let part = v1::PushPart {
                 shard: 0,
                 epoch: 1,
                 sequence: self.sequence,
-                updates: vec![update.clone()],
+                updates: updates.clone(),
                 ..Default::default()
             };
             let request = v1::PushRequest {

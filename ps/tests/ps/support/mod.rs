@@ -302,7 +302,7 @@ impl Coordinator for Service {
         request: Request<v1::RenewSessionRequest>,
     ) -> Result<Response<v1::RenewSessionResponse>, Status> {
         let open = request.into_inner().session <= SESSIONS;
-        Ok(Response::new(v1::RenewSessionResponse { open }))
+        Ok(Response::new(v1::RenewSessionResponse { open, ..Default::default() }))
     }
 
     async fn close_session(

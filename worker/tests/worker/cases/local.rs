@@ -52,5 +52,5 @@ fn local_rejects_flags_that_do_not_suit_its_cluster() {
 fn local_prints_the_help_of_the_worker() {
     let help = Case::without_cluster("common").ok("psctl local -- train --help");
     assert_contains(&help.stdout, "--batch-size");
-    assert_contains(&help.stdout, "keep_checkpoints = 3");
+    assert_contains(&help.stdout, "keep_checkpoints");
 }

@@ -180,7 +180,8 @@ impl Coordinator for Member {
         if !barrier.is_empty() {
             state.barrier = barrier;
         }
-        respond(RenewSessionResponse { open: !state.closed.contains(&SessionId(session)) })
+        let open = !state.closed.contains(&SessionId(session));
+        respond(RenewSessionResponse { open, ..RenewSessionResponse::default() })
     }
 
     async fn close_session(

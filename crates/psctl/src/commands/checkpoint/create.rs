@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use downpour_checkpoint::store::Location;
-use downpour_client::{CheckpointOptions, CheckpointStage, Coordinators};
+use downpour_client::{CheckpointOptions, CheckpointOrigin, CheckpointStage, Coordinators};
 use downpour_core::id::JobId;
 use downpour_proto::status::Job;
 use downpour_proto::v1;
@@ -101,7 +101,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         // cause.
         let timeout = if args.barrier { within + CHECKPOINT_TIMEOUT } else { within };
         let bar = Progress::new(format);
-        let ended = take_checkpoint(&coordinators, job, options, timeout, &bar).await?;
+        let origin = CheckpointOrigin::Requested;
+        let ended = take(&coordinators, job, options, origin, timeout, &bar).await?;
         CreateResult {
             job: args.job,
             uri: ended.uri,
@@ -130,14 +131,14 @@ async fn start(
     job: &Job,
     options: CheckpointOptions<'_>,
 ) -> anyhow::Result<CreateResult> {
-    let CheckpointOptions { uri, incremental, barrier_timeout } = options;
+    let uri = options.uri;
     // Without waiting, nothing would report that the servers cannot write there.
     if !uri.is_empty() {
         coordinators.check_location(uri).await?;
     }
-    let id = JobId(job.job);
-    let started =
-        coordinators.create_checkpoint_with_barrier(id, uri, incremental, barrier_timeout).await?;
+    let started = coordinators
+        .create_checkpoint_with(JobId(job.job), options, CheckpointOrigin::Requested)
+        .await?;
     Ok(CreateResult {
         job: job.name.clone(),
         uri: uri.into(),
@@ -148,11 +149,23 @@ async fn start(
     })
 }
 
-/// Takes the checkpoint after any other that is in progress, and waits until it is complete.
+/// Like [`take`], for a checkpoint that another command needs, and that retention may delete.
 pub(crate) async fn take_checkpoint(
     coordinators: &Coordinators,
     job: &Job,
     options: CheckpointOptions<'_>,
+    timeout: Duration,
+    bar: &Progress,
+) -> anyhow::Result<v1::EndedCheckpoint> {
+    take(coordinators, job, options, CheckpointOrigin::Automatic, timeout, bar).await
+}
+
+/// Takes the checkpoint after any other that is in progress, and waits until it is complete.
+async fn take(
+    coordinators: &Coordinators,
+    job: &Job,
+    options: CheckpointOptions<'_>,
+    origin: CheckpointOrigin,
     timeout: Duration,
     bar: &Progress,
 ) -> anyhow::Result<v1::EndedCheckpoint> {
@@ -183,7 +196,8 @@ pub(crate) async fn take_checkpoint(
             super::report_retry(bar, &mut reported, problem);
         }
     };
-    let ended = coordinators.take_checkpoint_with(JobId(job.job), options, timeout, report).await?;
+    let ended =
+        coordinators.take_checkpoint_with(JobId(job.job), options, origin, timeout, report).await?;
     ensure!(ended.error.is_empty(), "checkpoint {} failed: {}", ended.checkpoint, ended.error);
     Ok(ended)
 }

@@ -59,6 +59,10 @@ pub(crate) struct Args {
     /// Number of shards [default: the value in the checkpoint]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     shards: Option<u32>,
+    /// Restore even if attachments are damaged, and lose what they hold, such as the network or
+    /// the state of the workers' optimizers
+    #[arg(long)]
+    skip_damaged_attachments: bool,
     /// Give up if no further shard is loaded for this long
     #[arg(long, value_name = "TIME", default_value = "15m", value_parser = humantime::parse_duration)]
     within: Duration,
@@ -143,14 +147,13 @@ async fn check_other_shards(repository: &Repository, manifest: &Manifest) -> any
     let shards = BTreeSet::from_iter((0..manifest.job.shards).map(ShardId));
     let headers = repository.headers(&chain, &shards).await?;
     check_same_variables(&headers)?;
-    if manifest.would_repeat_batches(&headers)? {
-        print_status!(
-            "warning: checkpoint {} was taken while workers trained, so another number of shards \
-             applies a few of their last batches twice; to avoid that, restore it without --shards \
-             and run `psctl job reshard` later",
-            manifest.checkpoint
-        );
-    }
+    ensure!(
+        !manifest.would_repeat_batches(&headers)?,
+        "checkpoint {} was taken while workers trained, so another number of shards would apply \
+         some of their last batches twice; restore it without --shards, and run `psctl job \
+         reshard` once training has resumed",
+        manifest.checkpoint
+    );
     Ok(())
 }
 
@@ -172,8 +175,11 @@ async fn restore_in_location(
     // The copy must record the approval, because the checkpoints that have it are abandoned.
     let is_approved = repository.was_approved_later(&manifest).await?
         && manifest.stream().is_some_and(|stream| stream.quality.breach.is_none());
-    let change = |copy: &mut Manifest| if is_approved { subject::approve(copy) } else { Ok(()) };
-    let Manifest { job, checkpoint, .. } = manifest;
+    let Manifest { job, checkpoint, properties, .. } = manifest;
+    let change = |copy: &mut Manifest| {
+        copy.properties.clone_from(&properties);
+        if is_approved { subject::approve(copy) } else { Ok(()) }
+    };
     subject::amend(repository, &job.name, Some(&checkpoint), change).await?;
     print_status!("job {:?} has the model and the position of {checkpoint} again", job.name);
     let name = checkpoint.to_string();
@@ -187,7 +193,15 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     let coordinators = args.connection.coordinators()?;
     // Read the checkpoint here too, to report problems before anything is replaced.
     let CheckpointSelector { from, job, checkpoint } = &args.selector;
-    let (repository, manifest) = super::find_approved(from, job, checkpoint.as_deref()).await?;
+    let (repository, mut manifest) = super::find_approved(from, job, checkpoint.as_deref()).await?;
+    if args.skip_damaged_attachments {
+        for (property, error) in repository.damaged_attachments(&manifest).await? {
+            print_status!("restoring without the property {property:?}: {error}");
+            manifest.properties.remove(&property);
+        }
+    } else {
+        repository.require_attachments(&manifest).await?;
+    }
     if args.no_cluster {
         return Box::pin(restore_in_location(&repository, manifest, format)).await;
     }
@@ -231,6 +245,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         replace: replaced.is_some(),
         replicas: args.replicas.unwrap_or(0),
         shards: args.shards.unwrap_or(0),
+        skip_damaged_attachments: args.skip_damaged_attachments,
         ..v1::RestoreJobRequest::default()
     };
     // A signal takes effect after the request, because the job could otherwise appear later.

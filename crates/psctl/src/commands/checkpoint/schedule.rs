@@ -10,6 +10,8 @@ use crate::cli::{self, Connection, Exit};
 use crate::commands::job;
 use crate::output::{self, Change, Format, plural};
 
+const KEEP_DEFAULT: u32 = 3;
+
 #[derive(Debug, clap::Args)]
 #[command(arg = cli::noop_yes_flag(), after_help = "\
 Examples:
@@ -35,9 +37,10 @@ pub(crate) struct Args {
     /// progress every 2 seconds
     #[arg(long, value_name = "STEPS", value_parser = clap::value_parser!(u64).range(1..))]
     every_steps: Option<u64>,
-    /// Keep the latest COUNT checkpoints and those they depend on; 0 keeps all
-    #[arg(long, value_name = "COUNT", default_value_t = 3)]
-    keep: u32,
+    /// Keep the latest COUNT checkpoints and those they depend on; 0 keeps all [default: 3, and
+    /// all that a program or `psctl checkpoint create` has asked for]
+    #[arg(long, value_name = "COUNT")]
+    keep: Option<u32>,
     /// Write a full checkpoint every COUNT checkpoints [default: when the incremental ones outweigh
     /// the last full one]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
@@ -66,7 +69,8 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         uri: args.to.as_ref().map_or("", Location::uri).into(),
         every_ms: args.every.map_or(0, |every| every.as_millis() as u64),
         every_steps: args.every_steps.unwrap_or(0),
-        keep: if args.off { 0 } else { args.keep },
+        keep: if args.off { 0 } else { args.keep.unwrap_or(KEEP_DEFAULT) },
+        deletes_requested: args.keep.is_some(),
         full_every: args.full_every.unwrap_or(0),
         by_operator: true,
         every_epochs: 0,

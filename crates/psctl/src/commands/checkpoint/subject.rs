@@ -1,5 +1,6 @@
 //! The job on a stream that a command shows or changes: in a cluster, or in its checkpoints.
 
+use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -7,7 +8,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Location;
-use downpour_client::Coordinators;
+use downpour_client::{CheckpointOptions, CheckpointOrigin, CheckpointStage, Coordinators};
 use downpour_core::id::JobId;
 use downpour_core::protocol::task_queue::{StreamChange, TaskQueue};
 use downpour_proto::status::{Cluster, Stream};
@@ -17,6 +18,8 @@ use downpour_proto::v1::change_stream_request::Change;
 use super::create::CHECKPOINT_TIMEOUT;
 use crate::cli::Connection;
 use crate::commands::job;
+use crate::output::Format;
+use crate::progress::Progress;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Subject {
@@ -159,8 +162,17 @@ async fn save_change(coordinators: &Coordinators, job: JobId) -> anyhow::Result<
         print_status!("warning: the job has no checkpoint location, so the change is not saved");
         return Ok(None);
     }
-    let ended =
-        coordinators.take_checkpoint(job, "", true, CHECKPOINT_TIMEOUT).await.context(UNSAVED)?;
+    let bar = Progress::new(Format::default());
+    let mut reported = BTreeSet::new();
+    let report = |stage: CheckpointStage<'_>| {
+        if let Some(problem) = &stage.progress().problem {
+            super::report_retry(&bar, &mut reported, problem);
+        }
+    };
+    let (options, origin) = (CheckpointOptions::incremental(""), CheckpointOrigin::Automatic);
+    let saving =
+        coordinators.take_checkpoint_with(job, options, origin, CHECKPOINT_TIMEOUT, report);
+    let ended = saving.await.context(UNSAVED)?;
     ensure!(ended.error.is_empty(), "{UNSAVED}: {}", ended.error);
     Ok(Some(ended.checkpoint))
 }
