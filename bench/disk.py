@@ -190,7 +190,6 @@ class Trainer:
         self.job = job
         self.model = model
         self.optimizer = job.optimizer(model, sparse=downpour.optim.Adagrad(lr=0.05))
-        self.rejected_keys = None
 
     def steps(self, data):
         options = {"shuffle": False, "pipeline_depth": 1, "progress": False}
@@ -201,7 +200,6 @@ class Trainer:
             torch.nn.functional.binary_cross_entropy_with_logits(logits, batch.labels).backward()
             self.optimizer.step()
             yield
-        self.rejected_keys = loader.rejected_keys
 
     def train(self, data):
         if not list(self.steps(data)):
@@ -252,7 +250,7 @@ def train(args):
     size = keys * (24 + 8 * dim)
     # A server accepts no limit below 128 MiB.
     memory = max(PROCESS_BYTES + args.share * size, 128 * MIB + 1) / 0.9
-    cases = {"memory": (None, 0), "disk": (memory, 4 * size), "no disk": (memory, 0)}
+    cases = {"memory": (None, 0), "disk": (memory, 4 * size)}
     reference = None
     for case, sizes in cases.items():
         with single_server(args, *sizes) as (cluster, server, job):
@@ -269,7 +267,6 @@ def train(args):
                 keys=keys,
                 rows_kept=cluster.rows() / keys,
                 cold_share=server.metric("cold_rows") / keys,
-                dropped_share=trainer.rejected_keys and trainer.rejected_keys["share"],
                 auc=job.evaluate(test)["auc"],
                 same_bits=result["bits"] == reference["bits"],
                 steps_s=result["steps_s"],
@@ -328,11 +325,14 @@ def rows_without_a_disk(args, memory):
         trainer = Trainer(job, Network(columns, DIM))
         ids = np.arange(memory // ROW_BYTES // len(columns))
         # Small steps fill the server as far as it goes, because their messages need little memory.
-        for some in np.array_split(ids, math.ceil(len(ids) / 1024)):
-            trainer.train(distinct_ids(columns, some))
-        if trainer.rejected_keys is None:
-            sys.exit("the server without a disk is not full")
-        return cluster.rows()
+        try:
+            for some in np.array_split(ids, math.ceil(len(ids) / 1024)):
+                trainer.train(distinct_ids(columns, some))
+        except downpour.ClusterError as error:
+            if "no memory for new keys" not in str(error):
+                raise
+            return cluster.rows()
+        sys.exit("the server without a disk is not full")
 
 
 def capacity(args):
