@@ -27,6 +27,7 @@ mod metric_events;
 mod metrics;
 mod pool;
 mod predict;
+mod program;
 mod signature;
 mod spec;
 mod staging;
@@ -142,6 +143,9 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(location::restore_slashes, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::class_metric, module)?)?;
+    module.add_function(wrap_pyfunction!(program::has_initializer, module)?)?;
+    module.add_function(wrap_pyfunction!(program::loop_records, module)?)?;
+    module.add_function(wrap_pyfunction!(program::set_loop_record, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;
     module.add_function(wrap_pyfunction!(spec::option_defaults, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_length, module)?)?;

@@ -2,6 +2,7 @@
 
 mod hold;
 mod import;
+mod program;
 mod progress;
 
 use std::sync::Arc;
