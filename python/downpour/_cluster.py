@@ -18,6 +18,7 @@ from downpour._export._stored import verify as verify_network
 from downpour._job import Job
 from downpour._native import Job as NativeJob
 from downpour._programs import LAUNCHER
+from downpour._training._reruns import Training
 from downpour._training._session import Session
 from downpour._training._worker import Worker
 from downpour.errors import ClosedError, RolledBackError, UsageError
@@ -176,8 +177,8 @@ class Cluster:
         self._handle: _native.Cluster | None = native
         self._resources = resources
         self._jobs: list[_Handle] = []
-        #: The jobs that this connection has changed, with the index of the worker that did.
-        self._trained: set[tuple[str, int]] = set()
+        #: What this connection has done with each job, by the index of its worker.
+        self._trainings: dict[str, dict[int, Training]] = {}
         self._process = os.getpid()
         self.address = address
         self.dashboard = dashboard
@@ -197,7 +198,7 @@ class Cluster:
         checkpoints: _check.Path | None = None,
         checkpoint_every: str = "10m",
         keep_checkpoints: int = 3,
-        fresh: bool = False,
+        fresh: bool | None = None,
         warm_start: _check.Path | None = None,
         warm_start_variables: Sequence[str] = (),
         warm_start_overlap: bool = False,
@@ -225,8 +226,10 @@ class Cluster:
             checkpoint_every: The interval, such as "10m", "5000steps", or with a loader "1epoch".
             keep_checkpoints: The number of checkpoints to keep. 0 keeps all. Unless it is 1, a job
                 on a stream also keeps up to nine from earlier minutes, hours and days.
-            fresh: Whether to delete an existing job of this name and ignore its checkpoints. It is
-                an error in a chief that its launcher has restarted.
+            fresh: `True` deletes an existing job of this name and ignores its checkpoints. That is
+                an error in a chief that its launcher has restarted. `False` continues the job. So
+                does the default, but once this connection has trained the job, it refuses a new
+                model, unless the last loop has failed (docs/guides/resume.md#several-models).
             warm_start: A job, checkpoint location or export whose matching variables initialize a
                 new job (docs/guides/warm-start.md).
             warm_start_variables: Patterns of the variables to take. Tables have their own names,
@@ -297,7 +300,7 @@ class Cluster:
             "warm_start_overlap": bool(warm_start_overlap),
         }
         if fresh:
-            self._trained.discard((name, worker))
+            self._trainings.get(name, {}).pop(worker, None)
         # Earlier handles remain when a notebook cell runs again. The new one would wait for them.
         with _lock:
             earlier = [
@@ -323,6 +326,10 @@ class Cluster:
             native = self._native.join(name, options, _environment.integer("DOWNPOUR_REPLICAS"))
             new = self._add(native, name, int(worker), location)
             new.worker.session.keeps_all = keep == 0
+        session = new.worker.session
+        session.may_continue = fresh is not None and not fresh
+        session.has_warm_start = source is not None
+        session.expected_workers = workers or 1
         for old in here:
             if old is not new:
                 # The new handle may have replaced an empty job by its checkpoint.
@@ -358,6 +365,7 @@ class Cluster:
         self, native: NativeJob, name: str, index: int | None, location: str | None
     ) -> _Handle:
         """Wraps a job that was just opened. Only a worker has an `index`."""
+        trainings = {} if index is None else self._trainings.setdefault(name, {})
         session = Session(
             native,
             name,
@@ -365,7 +373,7 @@ class Cluster:
             location,
             is_worker=index is not None,
             is_on_this_machine=self._native.is_on_this_machine(),
-            trained=self._trained,
+            training=trainings.setdefault(index or 0, Training()),
         )
         worker = Worker(session, verify_network)
         handle = _Handle(Job(worker), worker, self, self._is_local)
@@ -388,6 +396,7 @@ class Cluster:
             if handle.job.name == name:
                 handle.worker.abort()
         self._native.delete_job(name)
+        self._trainings.pop(name, None)
 
     def close(self) -> None:
         """Closes all jobs of this connection, and stops the cluster if it is a local one."""

@@ -1,6 +1,5 @@
 """A job: one model on the cluster, and this process's part in training it."""
 
-import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -45,8 +44,6 @@ from downpour.data._stream import Stream, as_stream
 from downpour.errors import UsageError
 from downpour.nn._stamp import Checkpoint
 from downpour.optim import Adagrad, Adam
-
-_log = logging.getLogger("downpour")
 
 _SPARSE_DEFAULT = Adagrad(lr=0.05)
 _DENSE_DEFAULT = Adam(lr=1e-3)
@@ -246,7 +243,8 @@ class Job:
         Raises:
             UsageError: The job has a variable of the same name with another shape, initializer
                 or merge rule. Or an optimizer in `dense` needs a closure, or has a parameter that
-                is not the model's.
+                is not the model's. Or the model is new, and this connection has trained the job
+                (see `fresh` of `Cluster.job`). Or it was trained in a job that has kept its rows.
 
         Examples:
             >>> job, model = cluster.job("owned"), Net()
@@ -262,18 +260,9 @@ class Job:
         self._worker.recover()
         self._session.lead_loops()
         attached = self._worker.new_model(model, True, ownership, buffers)
+        attached.require_choice_to_continue()
         self._worker.end_training()
-        is_loaded = attached.apply_loaded_state()
-        is_new = self.model is not model and not any(
-            module.row_source for module in attached.embeddings
-        )
-        if is_new and not is_loaded and self._session.has_trained and self._native.variables():
-            # A notebook cell that runs again means to start over.
-            _log.warning(
-                "this process has already trained job %r, so the new model continues with those "
-                "weights; to start over, pass fresh=True to cluster.job()",
-                self.name,
-            )
+        attached.apply_loaded_state()
         optimizer = Optimizer(attached, sparse, dense, groups, skip)
         attached.optimizer = optimizer
         attached.dense_source = dense
@@ -381,7 +370,8 @@ class Job:
             model: A module with the same tables and parameter names as the trained one.
 
         Raises:
-            UsageError: The job lacks one of the model's tables or parameters.
+            UsageError: The job lacks one of the model's tables or parameters, or a process group
+                has newer dense weights than it has stored.
         """
         attached = self._worker.new_model(model, trains=False, ownership=Ownership.SERVERS)
         attached.apply_loaded_state()
@@ -389,8 +379,8 @@ class Job:
             if (dim := self.table(name).dim) != rows.table.dim:
                 raise UsageError(f"model: the embedding_dim of table {name!r} must be {dim}")
         self._worker.end_training()
+        self._worker.require_current_weights(attached)
         attached.attach(None, False)
-        self._worker.warn_of_stale_weights()
 
     def refresh(self) -> None:
         """Waits for this worker's pushes, and loads the current dense weights into the model.
@@ -399,9 +389,10 @@ class Job:
         wait for this one only in "sync" and "hybrid" mode, in which the changes of its buffers
         wait for that step too. Do not call it between a forward pass and its backward pass.
         """
-        step = self._worker.require_model().step
-        step.forget_rows()
-        step.refresh()
+        model = self._worker.require_model()
+        self._worker.require_current_weights(model)
+        model.step.forget_rows()
+        model.step.refresh()
 
     def loader(
         self,
@@ -452,8 +443,7 @@ class Job:
             train: With `False`, this worker reads all of the data once, in order, for predictions.
             shuffle: Whether to shuffle the rows, in windows that are drawn from all over the data.
             drop_last: Whether to skip the short last batch of each window. It keeps the short
-                batches that come from resuming with another batch size. A leftover single sample is
-                always skipped if the model has BatchNorm, which cannot train on it.
+                batches that come from resuming with another batch size.
             seed: The shuffle seed, which must be the same on all workers.
             device: Where to deliver the numbers, labels and weights, in one transfer with the rows.
                 IDs stay on the CPU, where lookups need them. The names are those of `fit`.
@@ -838,7 +828,9 @@ class Job:
             self._native.run_id()
         given = ExportArguments(example, predict, outputs, hashed, negative_sampling_rate)
         destination = _check.path("path", path)
-        return _export.export(self._worker, destination, given, options, self.refresh, self.save)
+        self._session.records.require_trained("export")
+        save = self._worker.save_for_export
+        return _export.export(self._worker, destination, given, options, self.refresh, save)
 
     def wait_for_workers(self, timeout: float | None = None) -> None:
         """Waits until all other workers have left the job, then loads the final dense weights.
@@ -877,8 +869,8 @@ class Job:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if is_failure(error):
-            self._worker.abort(error)
+        if error is not None and is_failure(error):
+            self._worker.fail(error)
         else:
             self.close()
 

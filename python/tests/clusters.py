@@ -154,7 +154,7 @@ class Cluster(ExitStack):
         return total
 
     def job(self, location: Any = None, **options: Any) -> downpour.Job:
-        options = {"shards": 2, "checkpoint_every": NEVER, "timeout": 90} | options
+        options = {"shards": 2, "checkpoint_every": NEVER, "timeout": 90, "fresh": False} | options
         self._jobs.append(self.connection.job(JOB, checkpoints=location, **options))
         return self._jobs[-1]
 

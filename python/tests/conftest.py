@@ -108,10 +108,13 @@ def cluster(_one_thread: None) -> Iterator[downpour.Cluster]:
 
 @pytest.fixture
 def job(cluster: downpour.Cluster) -> Iterator[downpour.Job]:
-    """A new job. It has few shards, which is faster with unoptimized servers."""
+    """A new job. It has few shards, which is faster with unoptimized servers.
+
+    A test may give it further models, which continue the job.
+    """
     torch.manual_seed(0)
     name = f"test-{next(_numbers)}"
-    with cluster.job(name, shards=4) as job:
+    with cluster.job(name, shards=4, fresh=False) as job:
         yield job
     if name in cluster.jobs():
         cluster.delete_job(name)

@@ -162,6 +162,7 @@ class Training:
         run = program.runs[number]
         with self.cluster.job(
             self.name,
+            fresh=False,
             worker=worker,
             workers=run.workers,
             consistency=program.consistency,

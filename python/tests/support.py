@@ -188,7 +188,7 @@ def start_spark(patch: pytest.MonkeyPatch) -> Any:
 def in_two_workers(cluster: downpour.Cluster, job: downpour.Job, work: Callable[..., Any]) -> list:
     """Runs `work(job, barrier)` in two threads, as `job` and as another worker."""
     barrier = threading.Barrier(2, timeout=60)
-    with ThreadPoolExecutor(1) as pool, cluster.job(job.name, worker=1) as other:
+    with ThreadPoolExecutor(1) as pool, cluster.job(job.name, worker=1, fresh=False) as other:
         second = pool.submit(work, other, barrier)
         return [work(job, barrier), second.result()]
 

@@ -371,7 +371,9 @@ def in_workers(run, count, work, **options):
     """Calls `work(index, job, model)` in each of several workers."""
 
     def worker(index):
-        with run.cluster.connection.job(JOB, worker=index, workers=count, **options) as job:
+        with run.cluster.connection.job(
+            JOB, worker=index, workers=count, fresh=False, **options
+        ) as job:
             work(index, job, Model())
 
     run.cluster.leave()

@@ -51,7 +51,7 @@ class Run:
 
 @pytest.fixture
 def job(cluster, job, tmp_path):
-    with cluster.job(job.name, checkpoints=tmp_path) as saved:
+    with cluster.job(job.name, checkpoints=tmp_path, fresh=False) as saved:
         yield saved
 
 

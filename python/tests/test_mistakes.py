@@ -1,11 +1,24 @@
-"""Habits from plain PyTorch either work, or are reported."""
+"""Habits from plain PyTorch either work, or are refused."""
 
 import copy
+import itertools
 from functools import partial
 
 import pytest
 import torch
-from support import DEVICE, SCHEMA, Net, batches, difference, loss_of, train, twin, write_clicks
+from support import (
+    DEVICE,
+    SCHEMA,
+    Net,
+    assert_follows,
+    batches,
+    difference,
+    loss_of,
+    stored,
+    train,
+    twin,
+    write_clicks,
+)
 from torch import nn
 
 import downpour
@@ -45,36 +58,122 @@ def test_classes_of_torch_optim_are_rules(job):
     assert job.optimizer(model, dense=torch.optim.AdamW).param_groups[1]["weight_decay"] == 0.01
 
 
-INITS = [
-    nn.init.normal_,
-    lambda parameter: parameter.data.normal_(),
-    lambda parameter: setattr(parameter, "data", torch.randn_like(parameter)),
-]
-
-
-@pytest.mark.parametrize("prepare", [nn.Module.train, nn.Module.double, copy.deepcopy])
-@pytest.mark.parametrize("init", INITS)
-def test_initializing_a_table_through_its_parameter_warns(job, prepare, init):
-    model = prepare(Net())
+@pytest.mark.parametrize("convert", [nn.Module.train, nn.Module.double, copy.deepcopy])
+@pytest.mark.parametrize(
+    ("init", "mean", "std"),
+    [
+        (nn.init.ones_, 1, 0),
+        (lambda parameter: parameter.data.zero_(), 0, 0),
+        (partial(nn.init.normal_, mean=2, std=3), 2, 3),
+        (lambda parameter: parameter.data.uniform_(0, 6), 3, 3**0.5),
+    ],
+)
+def test_a_fill_of_its_parameter_initializes_a_table(job, convert, init, mean, std):
+    model = convert(Net())
     for parameter in model.parameters():
         init(parameter)
-    with pytest.warns(RuntimeWarning, match="table 't' has no effect.*`init=`"):
+    job.optimizer(convert(model))
+    rows = job.table("t").read(range(1000))
+    assert (rows.mean(), rows.std()) == pytest.approx((mean, std), abs=0.2)
+
+
+def test_a_table_that_exists_keeps_its_initializer(job):
+    job.optimizer(Net())
+    expected = job.table("t").read(range(10))
+    model = Net()
+    nn.init.ones_(*model.bag.parameters())
+    job.optimizer(model)
+    assert (job.table("t").read(range(10)) == expected).all()
+
+
+@pytest.mark.filterwarnings("ignore:Initializing zero-element")
+@pytest.mark.parametrize("convert", [nn.Module.double, copy.deepcopy])
+@pytest.mark.parametrize(
+    "init",
+    [
+        nn.init.kaiming_normal_,
+        nn.init.orthogonal_,
+        lambda parameter: parameter.data.normal_().mul_(2),
+        lambda parameter: setattr(parameter, "data", torch.randn_like(parameter)),
+    ],
+)
+def test_another_initialization_of_a_table_is_refused(job, convert, init):
+    model = Net()
+    init(*model.bag.parameters())
+    with pytest.raises(downpour.UsageError, match=r"parameter of table 't'.*`init=`"):
+        job.optimizer(convert(model))
+
+
+def test_a_fill_cannot_replace_the_values_of_a_table(job):
+    model = downpour.convert(nn.Embedding(4, 2))
+    nn.init.ones_(*model.parameters())
+    with pytest.raises(downpour.UsageError, match=r"before downpour\.convert"):
         job.optimizer(model)
 
 
 @pytest.mark.parametrize("steps", [0, 2])
-@pytest.mark.parametrize("init", INITS)
-def test_initializing_an_attached_table_warns(job, init, steps):
+@pytest.mark.parametrize("write", [nn.init.normal_, lambda parameter: parameter.data.clamp_(0, 1)])
+def test_a_write_to_an_attached_table_is_refused(job, write, steps):
     model = Net()
     optimizer = job.optimizer(model)
     train(model, optimizer, batches(steps))
-    init(*model.bag.parameters())
-    with pytest.warns(RuntimeWarning, match="table 't' has no effect.*`init=`"):
+    write(*model.bag.parameters())
+    with pytest.raises(downpour.UsageError, match=r"parameter of table 't'.*max_norm"):
         train(model, optimizer, batches(1))
+    assert job.progress == 16 * steps
+
+
+@pytest.mark.parametrize("source", ["own", "loader", "prefetch"])
+@pytest.mark.parametrize("part", ["", "bag"])
+def test_evaluation_mode_trains_the_tables(job, tmp_path, source, part):
+    clicks = write_clicks(tmp_path / "clicks.parquet", 48)
+
+    def data(is_attached):
+        if source == "loader":
+            loader = partial(job.loader, shuffle=False) if is_attached else downpour.Dataset
+            return loader(clicks, SCHEMA, 16)
+        if source == "prefetch" and is_attached:
+            return job.prefetch(batches(3), lambda batch: {"t": batch[0]})
+        return batches(3)
+
+    def loop(model, optimizer):
+        for _ in range(2):
+            model.get_submodule(part).eval()
+            train(model, optimizer, data(model is job.model))
+            loss_of(model, *batches(1))
+            model.train()
+
+    assert_follows(job, loop)
+    assert job.progress == 2 * 48
+
+
+def test_a_prediction_with_gradients_begins_no_step(job):
+    model = Net()
+    optimizer = job.optimizer(model)
+    model.eval()
+    loss_of(model, *batches(1)).backward()
+    optimizer.zero_grad()
+    loss_of(model, *batches(1))
+    assert not job._worker.model.step.is_open and not stored(job)
+
+
+@pytest.mark.parametrize("has_statistics", [True, False])
+@pytest.mark.parametrize("look_ahead", [0, 1])
+def test_batch_norm_trains_on_a_single_sample(job, look_ahead, has_statistics):
+    model = Net()
+    norm = model.mlp[1] = nn.BatchNorm1d(8, track_running_stats=has_statistics)
+    optimizer = job.optimizer(model)
+    data = {"t": [1, 2, 3], "row": [0.0, 1.0, 2.0], "click": [0, 1, 1]}
+    loader = job.loader(data, SCHEMA, 2)
+    loader.look_ahead = look_ahead
+    pairs = itertools.pairwise(itertools.chain(loader, [None]))
+    train(model.train(), optimizer, (batch for batch, _ in pairs) if look_ahead else loader)
+    assert (job.progress, stored(job), norm.training) == (3, [1, 2, 3], True)
+    assert not has_statistics or norm.num_batches_tracked == 1
 
 
 @pytest.mark.filterwarnings("error")
-def test_reading_or_casting_a_parameter_does_not_warn(job):
+def test_reading_or_casting_a_parameter_is_no_write(job):
     model = Net().double()
     for parameter in model.parameters():
         parameter.data = parameter.data.float()
@@ -87,15 +186,6 @@ def test_reading_or_casting_a_parameter_does_not_warn(job):
     for parameter in model.parameters():
         parameter.data = parameter.data.float()
     optimizer.step()
-
-
-def test_a_cell_that_runs_again_says_that_it_continues(cluster, job, caplog):
-    model = Net()
-    for _ in range(2):
-        train(model, job.optimizer(model))
-    assert "fresh=True" not in caplog.text
-    job.optimizer(Net())
-    assert "fresh=True" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -170,14 +170,14 @@ def test_every_value_is_stored(cluster, name, experiment, tmp_path):
 
 @full
 def test_a_restored_job_continues_its_run(cluster, name, experiment, tmp_path):
-    with cluster.job(name, shards=1) as job:
+    with cluster.job(name, shards=1, fresh=False) as job:
         fit(job)
         job.run_id  # noqa: B018
         job.save(tmp_path)
         job.refresh()
         fit(job)
     cluster.delete_job(name)
-    with cluster.job(name, checkpoints=tmp_path) as job:
+    with cluster.job(name, checkpoints=tmp_path, fresh=False) as job:
         fit(job, lr=0.25)
         fit(job, lr=0.25)
     run = experiment.run()

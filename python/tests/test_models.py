@@ -143,7 +143,7 @@ def test_a_finished_job_without_numbers_exports(cluster, job, data, tmp_path, ki
     table = pq.read_table(data)
     job.fit(kind(schema), table)
     job.close()
-    with cluster.job(job.name) as again:
+    with cluster.job(job.name, fresh=False) as again:
         model = kind(schema)
         assert again.fit(model, table)["train"] == []
         again.export(tmp_path)
@@ -262,8 +262,7 @@ def test_din_trains_on_a_quiet_stream(job, data, tmp_path, caplog, has_batch_nor
     if has_batch_norm:
         model.top.append(torch.nn.BatchNorm1d(1))
     history = job.fit(model, downpour.Stream(tmp_path, follow=False))
-    assert [entry["samples"] for entry in history["train"]] == ([] if has_batch_norm else [1])
-    assert ("batches of one sample are skipped" in caplog.text) == has_batch_norm
+    assert [entry["samples"] for entry in history["train"]] == [1]
     assert "network" not in caplog.text
 
 

@@ -120,9 +120,9 @@ def test_strings_are_hashed_as_by_a_schema(job):
     assert stored(job, "item") == sorted(downpour.hash_ids("item", words[0]).tolist())
 
 
-def test_eval_and_no_grad_create_no_rows(job):
+def test_predictions_create_no_rows(job):
     module, optimizer = attached(job, Embedding("t", 2))
-    assert not module.eval()([1]).requires_grad
+    module.eval()([1])
     output = module.train()([2])
     with torch.no_grad():
         module([3])

@@ -2,6 +2,7 @@
 
 import itertools
 import signal
+import weakref
 
 import numpy as np
 import pytest
@@ -168,6 +169,27 @@ def test_prefetch_loses_no_batch_that_it_has_read_ahead(job):
         for _ in range(3):
             seen.extend(itertools.islice(prefetch(source), 3))
     assert seen == list(range(8))
+
+
+@pytest.mark.filterwarnings("error")
+def test_prefetch_keeps_what_it_has_read_from_each_iterator(job):
+    job.optimizer(Net())
+    tasks = [iter(range(10)), (row for row in range(10, 20))]
+    seen = []
+    for task in tasks * 4:
+        seen += itertools.islice(job.prefetch(task, lambda row: {"t": [row]}), 3)
+    assert sorted(seen) == list(range(20))
+
+
+def test_prefetch_frees_an_iterator_that_the_program_has_discarded(job):
+    job.optimizer(Net())
+    rows = (row for row in range(10))
+    reference = weakref.ref(rows)
+    next(iter(job.prefetch(rows, lambda row: {"t": [row]})))
+    del rows
+    with pytest.warns(RuntimeWarning, match="iterator that the program has discarded"):
+        list(job.prefetch([1], lambda row: {"t": [row]}))
+    assert reference() is None
 
 
 def test_the_loader_and_the_profiler_show_where_time_goes(job, clicks):

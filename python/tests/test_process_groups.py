@@ -150,7 +150,7 @@ def assert_is_of_one_moment(cluster, location, checkpoint, name, size):
     """Trains the rest of a checkpoint's data without a group. Returns the samples that it had."""
     options = ["--replace", "--yes", "--checkpoint", checkpoint]
     psctl(cluster, "checkpoint", "restore", str(location), name, *options)
-    run = Counting(cluster, name, None, consistency="async")
+    run = Counting(cluster, name, None, consistency="async", fresh=False)
     with run.job:
         [samples] = run.totals(size)
         for batch in run.loader(size):
@@ -459,11 +459,10 @@ def test_restarted_group_returns_to_the_last_checkpoint(ranks, cluster, name, tm
     assert ranks.run(train_until_crash, name, wrapper, tmp_path, None) == [(8, {40}, {1})] * 2
 
 
-def test_lost_weights_without_a_checkpoint_are_refused(ranks, cluster, name, caplog):
+def test_lost_weights_without_a_checkpoint_are_refused(ranks, cluster, name):
     ranks.run(train_until_crash, name, "ddp", None, 2)
-    with cluster.open(name) as job:
+    with cluster.open(name) as job, pytest.raises(downpour.UsageError, match="older than its rows"):
         job.attach(Counter())
-    assert "older than its rows" in caplog.text
     with cluster.job(name) as job, pytest.raises(downpour.UsageError, match="fresh=True"):
         job.optimizer(Counter())
 
@@ -574,12 +573,15 @@ def make_mistakes(cluster, name):
 
     # The wrapper may come after the optimizer.
     wrapped = wrap(model, "ddp")
-    with pytest.warns(RuntimeWarning, match=r"optimizer.clip_grad_norm_"):
-        for _ in range(2):
-            optimizer.zero_grad()
-            wrapped(torch.arange(rank + 1)).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1)
-            optimizer.step()
+    optimizer.zero_grad()
+    wrapped(torch.arange(rank + 1)).backward()
+    nn.utils.clip_grad_norm_(model.parameters(), 1)
+    with pytest.raises(downpour.UsageError, match=r"optimizer.clip_grad_norm_"):
+        optimizer.step()
+    assert not job.table("row").read([0]).any()
+    optimizer.zero_grad()
+    wrapped(torch.arange(rank + 1)).backward()
+    optimizer.step()
     with pytest.raises(
         downpour.UsageError, match=r"rank 1 calls optimizer.step.. while rank 0 clips"
     ):

@@ -62,7 +62,7 @@ def in_workers(cluster, job, count, work):
     """Runs `work(job)` in new workers of a job, and returns their results."""
 
     def run(index):
-        with cluster.job(job.name, worker=index, workers=count) as own:
+        with cluster.job(job.name, worker=index, workers=count, fresh=False) as own:
             return work(own)
 
     job.close()
@@ -163,23 +163,19 @@ def test_members_of_a_round_see_the_same_quantities(cluster, job, mode, prefetch
         assert rates == [share, share / 2, share / 4]
 
 
-@pytest.mark.parametrize("follows", [False, True])
-def test_scheduler_goes_on_after_a_resume_or_warns(cluster, tmp_path, caplog, follows):
-    name = f"resumed-scheduler-{follows}"
+def test_scheduler_goes_on_after_a_resume(cluster, tmp_path, caplog):
+    name = "resumed-scheduler"
 
     def run(steps, shards):
         with cluster.job(name, shards=shards, checkpoints=tmp_path) as job:
             model = Rates(job)
             scheduler = lr_scheduler.CosineAnnealingLR(model.optimizer, 10)
-            if follows:
-                model.optimizer.follow_progress(scheduler, samples_per_step=2)
+            model.optimizer.follow_progress(scheduler, samples_per_step=2)
             with closing(
                 iter(job.loader({"row": np.arange(20)}, SCHEMA, 2, shuffle=False))
             ) as read:
                 for batch in itertools.islice(read, steps):
                     model.train(batch["row"])
-                    if not follows:
-                        scheduler.step()
             job.save()
             result = job.progress, model.read(range(0, 20, 2))
         cluster.delete_job(name)
@@ -189,9 +185,8 @@ def test_scheduler_goes_on_after_a_resume_or_warns(cluster, tmp_path, caplog, fo
     assert not scheduler_warnings(caplog)
     progress, rates = run(None, shards=3)
     assert progress == 20
-    assert len(scheduler_warnings(caplog)) == (not follows)
-    if follows:
-        assert rates == pytest.approx([cosine(step / 10) for step in range(10)])
+    assert not scheduler_warnings(caplog)
+    assert rates == pytest.approx([cosine(step / 10) for step in range(10)])
 
 
 def test_scheduler_that_misses_other_workers_warns_once(cluster, job, caplog):

@@ -30,7 +30,7 @@ def in_members(cluster, job):
 
     def run(work, **options):
         def join(index):
-            with cluster.job(name, worker=index, workers=2, **options) as own:
+            with cluster.job(name, worker=index, workers=2, fresh=False, **options) as own:
                 return work(own)
 
         with ThreadPoolExecutor(2) as pool:
@@ -399,18 +399,23 @@ def test_infinite_limit_gives_the_norm_without_clipping(job):
     assert job.table("t").read([0]).item() == 3
 
 
-def test_clipping_of_one_members_gradient_gives_a_warning(in_members):
+@pytest.mark.parametrize("part", ["", "1"], ids=["all", "dense"])
+def test_clipping_of_one_members_gradient_is_refused(in_members, part):
     def work(own):
-        counter = Counter(own)
-        for _ in range(2):
-            counter.table(torch.tensor([0])).sum().backward()
-            nn.utils.clip_grad_norm_(counter.optimizer.parameters(), 1.0)
-            counter.optimizer.step()
-        stepped.wait()
+        model = nn.Sequential(downpour.nn.Embedding("t", 1), nn.Linear(1, 1))
+        optimizer = own.optimizer(model)
+        model(torch.tensor([0])).sum().backward()
+        nn.utils.clip_grad_norm_(model.get_submodule(part).parameters(), 1.0)
+        with pytest.raises(downpour.UsageError, match=r"call optimizer\.clip_grad_norm_"):
+            optimizer.step()
+        optimizer.zero_grad()
+        model(torch.tensor([0])).sum().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), float("inf"))
+        optimizer.step()
+        assert type(model[1].weight) is nn.Parameter
+        return own.progress
 
-    stepped = threading.Barrier(2, timeout=60)
-    with pytest.warns(RuntimeWarning, match=r"call optimizer\.clip_grad_norm_"):
-        in_members(work)
+    assert in_members(work) == [2, 2]
 
 
 def test_trainer_clips_the_averaged_gradient_or_refuses(cluster, job, in_members, monkeypatch):

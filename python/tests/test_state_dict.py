@@ -2,6 +2,7 @@
 
 import copy
 import io
+import pickle
 import shutil
 
 import pytest
@@ -34,7 +35,50 @@ def trained(job, **options):
 
 
 def kept(model):
-    return safetensors.torch.load(safetensors.torch.save(model.state_dict()))
+    state = model.state_dict()
+    try:
+        return safetensors.torch.load(safetensors.torch.save(state))
+    except downpour.UsageError:
+        return copy.deepcopy(state)
+
+
+def save_with_torch(value):
+    torch.save(value, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=isinstance(value, dict))
+
+
+@pytest.mark.parametrize("save", [save_with_torch, safetensors.torch.save, pickle.dumps])
+def test_a_state_without_rows_cannot_be_written(job, tmp_path, save):
+    model, _ = trained(job)
+    state = model.state_dict()
+    moved = {key: value.detach().cpu().clone() for key, value in state.items()}
+    for unsaved in (state, copy.deepcopy(state), moved, copy.deepcopy(model).state_dict()):
+        with pytest.raises(downpour.UsageError, match=r"no checkpoint has the rows.*job\.save"):
+            save(unsaved)
+    model.load_state_dict(moved)
+    save(Net().state_dict())
+    job.save(tmp_path)
+    save(model.state_dict())
+
+
+def test_a_temporary_checkpoint_does_not_count_as_saved(job, tmp_path):
+    model = Net()
+    clicks = write_clicks(tmp_path / "clicks.parquet", 40)
+    job.fit(model, clicks, SCHEMA, validation=downpour.Validation(clicks, keep_best=True))
+    job.export(tmp_path / "model", weights_only=True)
+    with pytest.raises(downpour.UsageError, match="no checkpoint has the rows"):
+        save_with_torch(model.state_dict())
+
+
+def test_a_whole_model_is_written_only_if_its_job_is_saved(job, saved):
+    model, _ = trained(job)
+    for unsaved in (model, copy.deepcopy(model)):
+        with pytest.raises(downpour.UsageError, match="no checkpoint has the rows"):
+            save_with_torch(unsaved)
+    model, _ = trained(saved)
+    expected = scores(model)
+    saved.attach(loaded := save_with_torch(model))
+    assert scores(loaded) == expected
 
 
 def test_a_bare_embedding_loads_its_state_dict(saved):
@@ -86,8 +130,6 @@ def test_another_job_refuses_a_state_without_rows(job, saved):
     other.load_state_dict(kept(model))
     with pytest.raises(downpour.UsageError, match="another model"):
         saved.optimizer(other)
-    with pytest.warns(RuntimeWarning, match="none of its rows"):
-        saved.optimizer(copy.deepcopy(model))
 
 
 @pytest.mark.parametrize("mode", ["async", "sync"])
@@ -145,12 +187,6 @@ def test_a_state_of_another_layout_changes_nothing(job, saved):
         with pytest.raises(downpour.UsageError, match="in the model, but of shape"):
             other.load_state_dict(state)
         assert scores(other) == expected
-
-
-def test_a_trained_model_warns_in_a_new_job(job, saved):
-    model = trained(job)[0]
-    with pytest.warns(RuntimeWarning, match="none of its rows"):
-        saved.optimizer(model)
 
 
 def test_a_load_keeps_the_consistency_and_the_optimizer(job, saved):
@@ -322,12 +358,27 @@ def test_only_the_latest_state_dicts_keep_their_rows(saved, monkeypatch, caplog)
         assert scores(model) == expected
 
 
+def test_default_retention_keeps_all_state_dicts(cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr("downpour._training._state_dict._KEPT_MAX", 1)
+    with cluster.job("kept", shards=1, checkpoints=tmp_path) as job:
+        model, optimizer = trained(job)
+        first, expected = save_with_torch(model.state_dict()), scores(model)
+        for _ in range(7):
+            train(model, optimizer, batches(1))
+            model.state_dict()
+        model.load_state_dict(first)
+        assert scores(model) == expected
+    cluster.delete_job("kept")
+
+
 def test_retention_spares_the_state_dict_of_a_closed_job(cluster, saved):
     model, _ = trained(saved)
     expected = scores(model)
     saved.close()
     state = kept(model)
-    with cluster.job(saved.name, checkpoints=saved.checkpoints, keep_checkpoints=1) as later:
+    with cluster.job(
+        saved.name, checkpoints=saved.checkpoints, keep_checkpoints=1, fresh=False
+    ) as later:
         model, optimizer = trained(later)
         for _ in range(6):
             train(model, optimizer)

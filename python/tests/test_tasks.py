@@ -59,7 +59,7 @@ def run(cluster, job, data, *, fail_at=None, wrap=iter, accumulate=1, epochs=1, 
     """Runs a worker that fails before the batch `fail_at`. Returns the rows that it pushed."""
     pushed = []
     accumulated = []
-    with contextlib.suppress(MemoryError), cluster.job(job.name, worker=1) as worker:
+    with contextlib.suppress(MemoryError), cluster.job(job.name, worker=1, fresh=False) as worker:
         model = Net()
         optimizer = worker.optimizer(model)
         # This reference keeps the loop open while the worker leaves the job.

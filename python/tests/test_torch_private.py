@@ -366,6 +366,21 @@ def test_clipping_is_recognized_by_the_parameter_that_it_reads():
     assert weight.grad is None
     nn.utils.clip_grad_norm_([weight], 1.0)
     assert seen[:2] == [False, True]
+    nn.utils.clip_grad_norm_([weight], float("inf"))
+    assert not seen[-1]
+
+
+def test_an_initializer_is_recognized_by_the_size_that_it_reads():
+    class Watched(nn.Parameter):
+        def numel(self):
+            seen.append(_torch_private.is_called_by_initializer())
+            return 0
+
+    seen = []
+    weight = Watched(torch.ones(0, 2))
+    weight.numel()
+    nn.init.orthogonal_(weight)
+    assert seen == [False, True]
 
 
 def test_assumption_joins_two_sizes():

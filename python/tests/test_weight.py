@@ -145,7 +145,7 @@ def test_views_follow_the_training_and_copies_do_not(twins, mode):
         twins.train()
 
 
-def test_the_replaced_parameter_stands_for_the_weight(twins):
+def test_the_replaced_parameter_stands_for_the_weight(job, twins, tmp_path):
     old = twins.replaced.weight
     torch.testing.assert_close(old.clone(), twins.plain.weight)
     torch.testing.assert_close(twins.replaced(IDS), twins.plain(IDS))
@@ -157,6 +157,7 @@ def test_the_replaced_parameter_stands_for_the_weight(twins):
     back.penalized = [old]
     back = downpour.to_torch(back)
     assert back.penalized[0] is back[0].weight
+    job.save(tmp_path)
     for copied in (copy.deepcopy(twins.table), pickle.loads(pickle.dumps(twins.table))):
         with pytest.raises(downpour.UsageError, match="not attached"):
             copied.penalized[0].sum()

@@ -12,10 +12,12 @@ PyTorch in turn reads some private members of our subclasses, which must define 
   overflow. With it, the scaler sets the optimizer's `found_inf` and `grad_scale`.
 """
 
+import math
 import sys
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -288,7 +290,15 @@ def run_load_hooks(module: nn.Module, *arguments: object) -> None:
 
 def is_called_by_clipping() -> bool:
     """Returns whether PyTorch's clipping has called this function's caller. It has no hook."""
-    return sys._getframe(2).f_globals is vars(nn.utils.clip_grad)
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(2)))
+    own = list(takewhile(lambda frame: frame.f_globals is vars(nn.utils.clip_grad), frames))
+    # Programs pass infinity to get the norm without clipping.
+    return bool(own) and all(frame.f_locals.get("max_norm") != math.inf for frame in own)
+
+
+def is_called_by_initializer() -> bool:
+    """Returns whether `nn.init` has called this function's caller. Few of those have a hook."""
+    return sys._getframe(2).f_globals is vars(nn.init)
 
 
 def is_unscaling(function: object) -> bool:

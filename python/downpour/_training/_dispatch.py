@@ -187,13 +187,13 @@ def follow(group: GroupOwner) -> Generator[Start | Sample | Part | End, None, No
 def divide(
     step: _native.LoopStep, ranks: int, smallest: int, progress: float, plateau_scale: float
 ) -> list[Part]:
-    """Returns a part of `smallest` or more samples for each rank.
+    """Returns a part of `smallest` or more samples for each rank, unless the batch is smaller.
 
     Sizes differ by at most 1, or by as much as whole lists require.
     """
     columns = step.columns
     assert columns is not None, "this loop reads its own data"
-    count = min(ranks, columns.size // smallest)
+    count = min(ranks, max(columns.size // smallest, 1))
     bounds = [-(-columns.size * rank // count) for rank in range(count + 1)]
     if len(columns.groups):
         bounds = _between_lists(bounds, columns.groups, smallest)

@@ -109,6 +109,11 @@ class GroupOwner(DenseOwner):
         return self.ranks.rank == 0
 
     @property
+    def is_stored(self) -> bool:
+        """Whether this is rank 0, and the job has the dense weights of the group's last step."""
+        return self.is_leader and not self._is_holding
+
+    @property
     def _weights(self) -> dict[Variable, Tensor]:
         return {variable: self._weight(variable) for variable in self.mirror.parameters}
 

@@ -14,7 +14,7 @@ import torch
 from tqdm.auto import tqdm
 
 from downpour import _native
-from downpour._base import _check, _device, _environment, _torch_private
+from downpour._base import _check, _device, _environment
 from downpour._base._device import Upload
 from downpour._training import _dispatch
 from downpour._training._dispatch import Leader
@@ -24,7 +24,9 @@ from downpour._training._metric_events import EventFeed
 from downpour._training._model import AttachedModel
 from downpour._training._number_statistics import NumberStatistics, Sample, encoded_numbers
 from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
+from downpour._training._reruns import Settings
 from downpour._training._session import Loop
+from downpour._training._single_samples import has_batch_norm
 from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch, example_batch, move_floats
@@ -423,11 +425,26 @@ class Loader:
                 raise ValueError("train must be False, unless job.optimizer() was called first")
             if model.group is not None and self._look_ahead:
                 raise UsageError("look_ahead must be 0 in a process group; fetch no batch ahead")
+        else:
+            self._session.records.require_trained("evaluate")
+            # An evaluation has a check of its own, which covers all of its time.
+            if not self.options.has_metrics:
+                self._worker.require_current_weights(model)
+
+    def _settings(self) -> Settings | None:
+        """Returns what decides the result of a loop over files, as far as the job can see it."""
+        if isinstance(self.source, Stream):
+            return None
+        model = self._worker.require_model()
+        ranks = 1 if model.group is None else model.group.ranks.size
+        # A size that `Job.fit` has halved would depend on the number of ranks.
+        size = None if self.options.batch_size_min else ranks * self.batch_size
+        return {**model.settings, "the batch size": size or "the default"}
 
     def _start(self, model: AttachedModel, leader: Leader | None) -> Loop:
         self._check_model(model)
         # BatchNorm needs two samples, and so does a retriever that takes its negatives from them.
-        is_paired = _has_batch_norm(model) or hasattr(model.root, "item_vectors")
+        is_paired = has_batch_norm(model.module) or hasattr(model.root, "item_vectors")
         options = replace(
             self.options,
             smallest_batch=2 if is_paired else 1,
@@ -483,14 +500,15 @@ class Loader:
     def _events_of_rank(self) -> Events:
         model = self._worker.require_model()
         group = model.group
-        if group is None or not self.train:
-            yield from self._events(None)
-        elif group.is_leader:
-            leader = Leader(group, self._session)
-            with leader.forwarding_errors():
-                yield from self._events(leader)
-        else:
-            yield from self._follow(model, group)
+        with self._session.running_loader() if self.train else nullcontext():
+            if group is None or not self.train:
+                yield from self._events(None)
+            elif group.is_leader:
+                leader = Leader(group, self._session)
+                with leader.forwarding_errors():
+                    yield from self._events(leader)
+            else:
+                yield from self._follow(model, group)
 
     def _follow(self, model: AttachedModel, group: GroupOwner) -> Events:
         """Yields this rank's parts of the batches that rank 0 reads."""
@@ -528,6 +546,9 @@ class Loader:
         batch = Batch(self.schema, columns, number)
         if part is not None and part.order is not None:
             batch.order = part.order
+        # With batches of one sample only, a norm would never get any statistics.
+        if self.train and columns.size == 1 < self.options.train_options.batch_size:
+            self._worker.require_model().allow_single_samples()
         if self.train and batch.weights is not None:
             batch.loss_weights = self._session.loss_weights(batch.weights)
         return batch
@@ -538,7 +559,7 @@ class Loader:
         step = model.step
         loop = self._loop = self._start(model, leader)
         smallest = 1
-        if trains and _has_batch_norm(model):
+        if trains and has_batch_norm(model.module):
             smallest = min(2, self.options.train_options.batch_size)
         # By default, only the chief draws a bar, and only on a terminal or in a notebook.
         # `psctl local` draws its own for training.
@@ -556,8 +577,7 @@ class Loader:
         # The example before the latest one, and the number of steps at that change.
         earlier_example = None
         example_pushes = step.pushes
-        # A quiet stream may have no larger batches, so that nothing would be trained.
-        warns_of_skip = isinstance(self.source, Stream)
+        is_first_batch = trains
         if self._new_scorer is not None:
             self._progressive = self._new_scorer(model, self.schema, loop)
         on_wait = None if leader is None else leader.on_wait
@@ -589,17 +609,14 @@ class Loader:
                 size = columns.size
                 if not bar.disable:
                     _advance(bar, size, event.job_samples, step.last_loss if trains else None)
-                if size < smallest or (columns.is_leftover and self.options.drop_last):
+                if columns.is_leftover and self.options.drop_last:
                     _log.info("skipped a batch of %d samples", size)
-                    if warns_of_skip:
-                        warns_of_skip = False
-                        _log.warning(
-                            "the stream's batches of one sample are skipped, because BatchNorm "
-                            "cannot train on them; if events often arrive alone, use LayerNorm"
-                        )
                     loop.native.withhold_batch()
                     continue
                 starts_over = False
+                if is_first_batch:
+                    is_first_batch = False
+                    self._session.records.note_first_batch(model.native, self._settings())
                 if statistics and leader is not None and (sample := statistics.update(columns)):
                     leader.send(sample)
                 part = None if leader is None else leader.divide(event, smallest)
@@ -684,6 +701,10 @@ class Loader:
         self.rejected_keys = rejected_keys_of(end.rejected_keys)
         self._session.note_rejected_keys(self.rejected_keys)
         is_stream = isinstance(self.source, Stream)
+        records, native = self._session.records, self._session.native
+        if end.is_already_done and not end.is_skipped and (settings := self._settings()):
+            records.note_done_before(native, settings)
+        records.note_end(native, is_stream)
         if end.has_best_model:
             # The return to that model has replaced the session.
             self._session.lead_loops()
@@ -716,6 +737,7 @@ class Loader:
                 fix,
             )
         else:
+            records.note_work()
             self._session.saves.note_end_of_data(is_finisher=end.has_finished_the_job)
 
 
@@ -732,10 +754,6 @@ class ScoredLoader(Loader):
     def add_results(self, results: torch.Tensor, kinds: list[str]) -> None:
         assert self._loop is not None
         self._loop.native.score(results.to("cpu", torch.float32).numpy().ravel(), kinds)
-
-
-def _has_batch_norm(model: AttachedModel) -> bool:
-    return any(map(_torch_private.is_batch_norm, model.module.modules()))
 
 
 def _advance(

@@ -15,14 +15,16 @@ from torch import Tensor, nn
 from downpour import _native
 from downpour._base import _check, _gpu, _torch_private
 from downpour._base._device import floats
-from downpour._base._environment import group_size
-from downpour._training import _attributes, _wrappers
+from downpour._training import _attributes, _single_samples, _wrappers
+from downpour._training._clipping import ClippingCheck
+from downpour._training._eval_mode import EvalMode, PossibleStep
 from downpour._training._group_owner import GroupOwner
 from downpour._training._guard import checking_optimizers
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Mirror
 from downpour._training._network import NetworkChecks
 from downpour._training._owner import Ownership
+from downpour._training._reruns import Settings
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
 from downpour._training._step import Step
@@ -42,10 +44,10 @@ from downpour.nn._rows import (
     Found,
     InitialRows,
     RowIds,
+    TableDefinition,
     TableRows,
     noticing_clipping,
     track,
-    warn_of_initialization,
 )
 from downpour.nn._stamp import Stamp
 from downpour.nn._weight import retire_old_memory
@@ -106,6 +108,8 @@ class AttachedModel:
         self.optimizer: torch.optim.Optimizer | None = None
         #: The `dense` argument that `optimizer` was made with.
         self.dense_source: object = None
+        #: The rules and rates that `optimizer` has started with.
+        self.settings: Settings = {}
         #: A batch of the last training loader.
         self.batch: Batch | None = None
         #: The `device` of the last training loader.
@@ -130,6 +134,9 @@ class AttachedModel:
         #: Each module's parameters before that call, which replaces them if it has `assign=True`.
         self._before_loading: list[tuple[nn.Module, dict[str, nn.Parameter]]] = []
         self._hooks: ExitStack | None = None
+        self._allows_single_samples = False
+        #: Whether the job had been trained when it gave the model its weights.
+        self._has_trained_weights = not trains
         self._whole_tables = WholeTables(session)
         sharded = _wrappers.sharded_modules(module)
         if sharded and self.shares_dense:
@@ -159,6 +166,8 @@ class AttachedModel:
         self.step = Step(
             self.session, self.mirror, layers, self.embeddings, self.tables, self.items
         )
+        self.eval_mode = EvalMode(self.step)
+        self.clipping = ClippingCheck(session, self.tables.values())
         verify = partial(verify_network, self)
         self.network = NetworkChecks(
             session, self.step, verify, self._attributes, is_sharded=bool(sharded)
@@ -202,6 +211,14 @@ class AttachedModel:
         return self.session.name
 
     @property
+    def has_trained(self) -> bool:
+        return self._has_trained_weights or self.step.has_pushed
+
+    @property
+    def is_saved(self) -> bool:
+        return self.session.saves.has_any or not self.trains
+
+    @property
     def root(self) -> nn.Module:
         """The module without the wrapper of `torch.compile`."""
         return _torch_private.uncompiled(self.module)
@@ -220,11 +237,13 @@ class AttachedModel:
             self.native.warn(warning)
 
     def _find_tables(self) -> None:
+        def is_stored(table: TableDefinition) -> bool:
+            return _native.has_initializer(self.session.native, table.layout)
+
         for module in self.embeddings:
+            module.adopt_fills(self.trains, is_stored)
             for attribute, table in module.definitions.items():
                 own = module.get_parameter(attribute)
-                if self.trains and module.row_source is None and _was_initialized(own):
-                    warn_of_initialization(table.name)
                 # The user's own optimizer must not see the rows, so they get another parameter.
                 shown = own if self.shares_dense else _stand_in(own)
                 new = TableRows(table, shown, is_in_model=self.shares_dense)
@@ -268,13 +287,20 @@ class AttachedModel:
         ]
         frozen = self.step.frozen() if self.trains else {}
         items = self.items.definitions() if self.items and rule_of else []
+        may_be_trained = self.session.has_warm_start or bool(self.session.native.variables())
         values = self.session.native.define((tables, items), dense, exact, frozen, skip)
+        if self.trains and self.embeddings and may_be_trained:
+            has_steps = self.session.has_warm_start or self.session.native.trained_steps() > 0
+            self._has_trained_weights = has_steps
+        if self.trains:
+            self.session.training.add(self.module)
         self._on_attach(self)
         parameters = {name: rows.parameter for name, rows in self.tables.items()}
         for module in self.embeddings:
             if (earlier := attached_model(module)) is not None and earlier is not self:
                 earlier.detach()
             module.attach_to(self, parameters if self.shares_dense else None)
+            module.has_been_trainable |= module.first_parameter.requires_grad
         for item_set in self._item_sets:
             item_set.require_source = self._require_items
         # A restore may run inside one of the hooks, while PyTorch iterates over them.
@@ -314,25 +340,30 @@ class AttachedModel:
         for group in groups:
             for table, keys, padding in group:
                 self.session.key_kinds.check(table, keys, argument, padding)
-        in_training = module.training and self.trains
-        records = in_training and torch.is_grad_enabled()
-        trains = records or (in_training and _torch_private.is_checkpointing())
-        evaluates = not (module.training or self.module.training)
+        in_training = self.trains and (module.training or module in self.eval_mode.trained)
+        records = self.trains and torch.is_grad_enabled()
+        trains = in_training and (records or _torch_private.is_checkpointing())
+        evaluates = not (trains or module.training or self.module.training)
         results = self.step.lookup(groups, trains, evaluates, module)
-        if trains and module.first_parameter.requires_grad:
-            self._whole_tables.forget()
+        is_undecided = records and not module.training
+        self.eval_mode.latest = PossibleStep(self.eval_mode, module) if is_undecided else None
+        note_backward = (self.eval_mode.latest or self.step).note_backward
+        if (trains or records) and module.first_parameter.requires_grad:
+            if trains:
+                self._whole_tables.forget()
             retire_old_memory(module)
-        if trains or (self.trains and self.module.training and torch.is_grad_enabled()):
+            vars(module)["has_been_trainable"] = True
+        if trains or records:
             for attribute, definition in module.definitions.items():
                 own = _torch_private.own_tensor(module, attribute)
-                self.tables[definition.name].note_lookup(own.requires_grad)
+                self.tables[definition.name].note_lookup(own.requires_grad, is_step=trains)
         found = []
         for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
             tables = [self.tables[request.table] for request in group]
             rows = values.view(-1, tables[0].table.dim).to(module.first_parameter).detach()
             if records and any(table.parameter.requires_grad for table in tables):
                 if self.step.pushes_rows():
-                    track(rows, tables, keys, counts, partial(self.step.note_backward, group))
+                    track(rows, tables, keys, counts, partial(note_backward, group))
                 else:
                     # The backward passes of all ranks must take the same course.
                     rows.requires_grad_()
@@ -363,12 +394,30 @@ class AttachedModel:
         return self.step.find_lengths(lengths)
 
     def count_samples(self, module: EmbeddingModule, samples: int) -> None:
-        self.step.count_samples(module, samples)
+        if self.eval_mode.latest is not None:
+            self.eval_mode.latest.samples = samples
+        elif self.trains:
+            self.step.count_samples(module, samples)
 
-    def note_new_mode(self, module: EmbeddingModule) -> None:
+    def note_mode(self, module: EmbeddingModule, is_training: bool) -> None:
+        is_trained_in_eval_mode = module in self.eval_mode.trained
+        if is_training:
+            self.eval_mode.trained.discard(module)
         # All embedding modules make this call, and one refresh is enough.
-        if module is self.embeddings[0]:
+        if module is self.embeddings[0] and (
+            is_training != module.training or is_trained_in_eval_mode
+        ):
             self.step.catch_up()
+
+    def is_step(self, module: nn.Module) -> bool:
+        """Returns whether a forward pass of one of the model's modules is known to train."""
+        return (module.training or bool(self.eval_mode.trained)) and torch.is_grad_enabled()
+
+    def allow_single_samples(self) -> None:
+        """Lets the batch norms take a single sample, for as long as the model is attached."""
+        if self._hooks is not None and not self._allows_single_samples:
+            self._allows_single_samples = True
+            _single_samples.add_hooks(self.module, self._hooks)
 
     def add_stamp(self, destination: MutableMapping[str, Tensor], key: str) -> None:
         self._state_dicts.add_entry(self, destination, key)
@@ -411,6 +460,8 @@ class AttachedModel:
         hooks = self._hooks = ExitStack()
         if self.trains:
             hooks.enter_context(checking_optimizers(self._reject_other_optimizer))
+            hooks.callback(self.clipping.stop_watching)
+            self.clipping.watch(weight.tensor for weight in self.mirror.served_weights)
         for rows in self.tables.values():
             if rows.parameter.requires_grad:
                 hooks.enter_context(rows.parameter.register_hook(_reject_direct_use))
@@ -442,6 +493,7 @@ class AttachedModel:
             self.sampled_reads.end()
             self._hooks.close()
             self._hooks = None
+            self._allows_single_samples = False
 
     def _check_initial_rows(self, uploaded: Container[str]) -> None:
         """Reports where the job's rows are not those that the model was built for."""
@@ -501,34 +553,52 @@ class AttachedModel:
         layout = {}
         for name, rows in self.tables.items():
             padding = " and an initialized padding row" if name in with_padding_row else ""
-            kind, first, second = rows.table.init
-            init = f"{kind}({first:g}, {second:g})"
-            layout[f"table {name!r}"] = f"{rows.table.dim} wide with the init {init}{padding}"
+            layout[f"table {name!r}"] = f"{rows.table.describe()}{padding}"
         mirror = self.mirror
         buffers = (*mirror.buffers, *mirror.merged_buffers, *mirror.exact_buffers)
         for variable in (*mirror.parameters, *buffers):
             layout[variable.path] = f"of shape {list(variable.tensor.shape)}"
         return layout
 
-    def apply_loaded_state(self) -> bool:
-        """Gives the job the state that the model has loaded without one. Returns whether it had."""
+    def apply_loaded_state(self) -> None:
+        """Gives the job the state that the model has loaded without one, or fails for lost rows."""
         stamps = [module.loaded_stamp or Stamp() for module in self.embeddings]
         if any(stamp.job for stamp in stamps):
             self._state_dicts.load(self, stamps, self.mirror.tensors())
-            return True
-        origins = {module.copied_from for module in self.embeddings if module.copied_from}
-        earlier = filter(None, map(attached_model, self.embeddings))
-        origins |= {
-            model.session.name for model in earlier if model.step.has_pushed or not model.trains
-        }
-        if origins and self.trains and not self.session.native.variables():
-            message = (
-                f"the model comes from job {min(origins)!r} and has none of its rows, so "
-                f"job {self.session.name!r} pairs its dense weights with new ones; to move a whole "
-                "model, use state_dict() and load_state_dict()"
+        elif self.trains:
+            self._require_own_rows()
+
+    def _require_own_rows(self) -> None:
+        """Fails if the job would take a trained model's dense weights, and start its rows anew."""
+        session = self.session
+        stored = set(session.native.variables())
+        has_dense = bool(self.dense_paths())
+        for module in () if session.has_warm_start else self.embeddings:
+            missing = {table.name for table in module.definitions.values()} - stored
+            origin = module.trained_in
+            # Without dense weights, a job that was started over is as the program has asked.
+            if missing and origin is not None and (has_dense or origin != session.name):
+                raise UsageError(
+                    f"the model was trained in job {origin!r}, but job {session.name!r} does not "
+                    f"have its table {min(missing)!r}, so it would lose those rows. To go on from "
+                    "them, pass `warm_start` to cluster.job(), or load a state_dict() of the "
+                    "trained model; to start over, build a new model"
+                )
+
+    def require_choice_to_continue(self) -> None:
+        """Fails if a new model would get the weights that an earlier one has trained."""
+        session = self.session
+        if session.may_continue or not session.training.is_continued_by_mistake(self.module):
+            return
+        is_loaded = any(own.loaded_stamp and own.loaded_stamp.job for own in self.embeddings)
+        names = {*self.tables, *(variable.name for variable in self.mirror.parameters)}
+        stored = set(session.native.variables())
+        if not is_loaded and (names & stored if self.shares_dense else stored):
+            raise UsageError(
+                f"this connection has already trained job {self.name!r}, so a new model would "
+                "get those weights in place of its own. Pass fresh=True to cluster.job() to start "
+                "over, or fresh=False to continue the job; or use another job for each model"
             )
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
-        return False
 
     def load_state(self, state: Mapping[str, Tensor]) -> None:
         """Gives the job the state of a state dict, or fails before anything has changed."""
@@ -593,25 +663,21 @@ def _after_load(module: nn.Module, _: object) -> None:
         model.finish_load()
 
 
-def _before_forward(module: nn.Module, _: object) -> None:
-    if module.training:
-        _begin_forward(module)
-
-
 @torch.compiler.disable
-def _begin_forward(module: nn.Module) -> None:
-    if (model := _models.get(id(module))) is not None and model.step.is_live:
+def _before_forward(module: nn.Module, _: object) -> None:
+    model = _models.get(id(module))
+    if model is not None and model.step.is_live and (module.training or model.is_step(module)):
         model.step.begin_forward(is_root=module is model.root)
 
 
 @torch.compiler.disable
 def _choose_weights(module: nn.Module, args: tuple[object, ...]) -> None:
-    if not module.training:
-        _make_exact(module)
-    elif torch.is_grad_enabled() and (model := _models.get(id(module))) is not None:
+    if (model := _models.get(id(module))) is not None and model.is_step(module):
         model.step.resume_training()
         if model.first_call is None:
             model.first_call = args
+    elif not module.training:
+        _make_exact(module)
 
 
 @torch.compiler.disable
@@ -628,7 +694,7 @@ def _live_group(module: nn.Module) -> GroupOwner | None:
 @torch.compiler.disable
 def _before_rank_forward(module: nn.Module, _: object) -> None:
     if (group := _live_group(module)) is not None:
-        group.before_forward(trains=module.training and torch.is_grad_enabled())
+        group.before_forward(trains=_models[id(module)].is_step(module))
 
 
 @torch.compiler.disable
@@ -640,7 +706,8 @@ def _after_rank_forward(module: nn.Module, _: object, result: object) -> object:
 def remove_copied_hooks(module: nn.Module) -> None:
     """Removes the hooks that a copy of an attached model has taken along."""
     hooks = (_before_load, _after_load, _before_forward, _choose_weights, _make_exact)
-    _torch_private.remove_hooks(module, (*hooks, _before_rank_forward, _after_rank_forward))
+    others = (_before_rank_forward, _after_rank_forward, *_single_samples.HOOKS)
+    _torch_private.remove_hooks(module, (*hooks, *others))
 
 
 def _stand_in(parameter: Tensor) -> nn.Parameter:
@@ -648,11 +715,6 @@ def _stand_in(parameter: Tensor) -> nn.Parameter:
     device = _wrappers.local(parameter).device
     empty = torch.empty(parameter.shape, dtype=parameter.dtype, device=device)
     return nn.Parameter(empty, parameter.requires_grad)
-
-
-def _was_initialized(parameter: Tensor) -> bool:
-    # DistributedDataParallel also writes to every parameter, when it broadcasts them.
-    return _torch_private.version(parameter) > 0 and not group_size()
 
 
 def _reject_direct_use(_: Tensor) -> None:

@@ -37,6 +37,8 @@ _log = logging.getLogger("downpour")
 _FREQUENT_CHANGES = 10
 #: The entry of a state dict that has those of the optimizers in `dense`.
 _DENSE_KEY = "dense_optimizers"
+#: The options of those that a rerun must keep. The others vary with the version of PyTorch.
+_DENSE_SETTINGS = ("lr", "betas", "eps", "momentum", "weight_decay")
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -93,6 +95,7 @@ class Optimizer(torch.optim.Optimizer):
         self.defaults = defaults_of(self._groups, sparse, rule) if self._groups else {}
         if self._dense is not None:
             self._adopt(self._dense)
+        model.settings = self._settings()
         self._changes = 0
         model.step.before_training = self._send_rules
         self._scheduling = Scheduling(self, model.session)
@@ -109,6 +112,18 @@ class Optimizer(torch.optim.Optimizer):
         defaults = [self.defaults] if self._groups else []
         first, *others = defaults + [optimizer.defaults for optimizer in dense.optimizers]
         self.defaults = {key: first[key] for key in first if all(key in own for own in others)}
+
+    def _settings(self) -> dict[str, object]:
+        """Returns the options as the program has given them, before any scheduler."""
+        settings: dict[str, object] = {}
+        for part in (part for group in self._groups for part in group.parts):
+            options = {"rule": type(part.rule).__name__, **part.rule.options}
+            settings |= {f"the {key} of {part.names[0]!r}": options[key] for key in options}
+        for index, own in enumerate(self._dense.optimizers if self._dense else ()):
+            given = {key: own.defaults[key] for key in _DENSE_SETTINGS if key in own.defaults}
+            options = {"class": type(own).__name__, **given}
+            settings |= {f"the {key} of dense[{index}]": options[key] for key in options}
+        return settings
 
     def _attach(self) -> None:
         model = self._model
@@ -361,7 +376,9 @@ class Optimizer(torch.optim.Optimizer):
                 On a GPU, it may be the previous step's.
             ClusterTimeoutError: A worker has not come within the job's `round_timeout`.
             ClusterError: This or an earlier push failed.
-            UsageError: A schedule counts samples, and such a model needs `samples` for that.
+            UsageError: A schedule counts samples, and such a model needs `samples` for that. Or
+                `torch.nn.utils` has clipped only this worker's part of a synchronous gradient, or
+                a loader has resumed and the program's scheduler has started over.
         """
         samples = _check.optional_integer("samples", samples)
         result = None
@@ -387,7 +404,9 @@ class Optimizer(torch.optim.Optimizer):
             samples = 0
         if samples is None:
             self._require_known_samples()
-        self._scheduling.before_step(self, self._progress)
+        model.clipping.check(is_in_group=model.group is not None)
+        self._scheduling.before_step(self, self._maximum)
+        model.eval_mode.note_step()
         self._send_rules()
         self._send_rates()
         for group in self._groups:
@@ -412,11 +431,10 @@ class Optimizer(torch.optim.Optimizer):
             _torch_private.note_overflow()
         return has_overflowed
 
-    def _progress(self) -> int:
-        """Returns the job's progress. The ranks of a group must derive the same rates from it."""
-        progress = self._model.native.progress()
+    def _maximum(self, value: int) -> int:
+        """Returns the largest value of any rank, since a group's ranks must have the same rates."""
         group = self._model.group
-        return progress if group is None else int(group.maximum(Point.SCHEDULE, progress))
+        return value if group is None else int(group.maximum(Point.SCHEDULE, value))
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a downpour.Optimizer cannot be pickled or copied; save its state_dict()")

@@ -1,6 +1,7 @@
 """Pulls the rows of a program's own batches ahead of their steps, for `Job.prefetch`."""
 
 import itertools
+import sys
 import warnings
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
@@ -30,6 +31,9 @@ class ReadAhead(Generic[OwnBatch]):
         #: What the source has raised. It is due after `batches`.
         self.error: Exception | None = None
 
+    def references(self) -> int:
+        return sys.getrefcount(self.source)
+
     def fill(self, count: int) -> None:
         while len(self.batches) < count and not self.has_ended:
             try:
@@ -42,31 +46,34 @@ class ReadAhead(Generic[OwnBatch]):
 
 
 class Unfinished:
-    """The last iterator that a job's `prefetch` has not finished."""
+    """The iterators that a job's `prefetch` has not finished."""
 
     def __init__(self) -> None:
-        self._last: ReadAhead[Any] | None = None
+        self._by_id: dict[int, ReadAhead[Any]] = {}
 
     def start(self, batches: Iterable[OwnBatch]) -> ReadAhead[OwnBatch]:
         """Starts a pass, or continues the one of an iterator, which cannot start over."""
         source = iter(batches)
+        self._drop_discarded()
         if source is not batches:
             return ReadAhead(source)
-        last = self._last
-        if last is not None and last.source is source:
-            return last
-        if last is not None and last.batches:
-            message = (
-                f"job.prefetch drops {len(last.batches)} batches that it had taken from another "
-                "iterator; to train on only some, wrap that iterator in itertools.islice"
-            )
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
-        self._last = ReadAhead(source)
-        return self._last
+        return self._by_id.setdefault(id(source), ReadAhead(source))
+
+    def _drop_discarded(self) -> None:
+        """Frees the iterators that the program no longer has. Many allow no weak reference."""
+        unshared = ReadAhead(iter([None])).references()
+        for ahead in [own for own in self._by_id.values() if own.references() <= unshared]:
+            self.finish(ahead)
+            if ahead.batches:
+                message = (
+                    f"job.prefetch had read {len(ahead.batches)} batches ahead from an iterator "
+                    "that the program has discarded; if that took them from another one, pass the "
+                    "other one instead, or wrap it in itertools.islice in place of a `break`"
+                )
+                warnings.warn(message, RuntimeWarning, stacklevel=4)
 
     def finish(self, ahead: ReadAhead[OwnBatch]) -> None:
-        if self._last is ahead:
-            self._last = None
+        self._by_id.pop(id(ahead.source), None)
 
 
 @dataclass
@@ -124,7 +131,9 @@ class Prefetched(Generic[OwnBatch]):
         model.network.check_if_trained()
         self.unfinished.finish(ahead)
         if ahead.error is not None:
+            model.session.training.is_interrupted = True
             raise ahead.error
+        model.session.note_end_of_loop()
 
 
 def _keys(model: AttachedModel, ids: BatchIds) -> list[Keys]:

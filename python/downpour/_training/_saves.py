@@ -21,8 +21,17 @@ class Saves:
         self._is_left_to_others = False
         #: Whether this process is a rank of a process group, whose rank 0 saves for all.
         self.is_left_to_leader = False
+        #: Whether a loop has come to its end, and no step has followed.
+        self.has_finished_loop = False
+        #: The checkpoints that the program has restored, and thus has a location for.
+        self._restored: set[str] = set()
         self._by_version: dict[int | None, Checkpoint] = {}
         self._locations: dict[str, str] = {}
+
+    @property
+    def has_any(self) -> bool:
+        """Whether the job has a location, or this process has saved it elsewhere."""
+        return bool(self._location or self._locations)
 
     def note_update(self) -> None:
         """Notes a push, or a write of rows."""
@@ -51,8 +60,14 @@ class Saves:
         if checkpoint.uri == self._location:
             self._has_changes = False
 
-    def note_restore(self) -> None:
+    def note_restore(self, checkpoint: Checkpoint) -> None:
         self._has_changes = False
+        self._restored.add(checkpoint.name)
+
+    def outlasts_cluster(self, checkpoint: Checkpoint) -> bool:
+        """Returns false for one that may be in a temporary place, as that of a best model is."""
+        is_known = checkpoint.name in self._locations or checkpoint.name in self._restored
+        return is_known or checkpoint.uri == self._location
 
     def is_due_at_close(self, other_workers: Callable[[], list[str]]) -> bool:
         if self.is_left_to_leader:

@@ -1,6 +1,7 @@
 """Keeps a learning rate scheduler of PyTorch in line with the job's progress."""
 
 import copy
+import gc
 import logging
 from collections.abc import Callable
 
@@ -80,7 +81,7 @@ class _Follower:
 
 
 class Scheduling:
-    """Steps the scheduler of an optimizer, or warns if it counts other steps than the job does."""
+    """Steps the scheduler of an optimizer, or checks it against the steps that the job has."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, session: Session) -> None:
         self._session = session
@@ -89,6 +90,9 @@ class Scheduling:
         #: The job's steps that a loaded state accounts for. `None` until the step after the load.
         self._restored_steps: int | None = 0
         self._is_checking = True
+        self._has_stepped = False
+        #: A program that changes a rate replaces its object.
+        self._first_rates = [group.get("lr") for group in optimizer.param_groups]
         optimizer.register_load_state_dict_post_hook(self._note_loaded_state)
 
     @property
@@ -126,12 +130,41 @@ class Scheduling:
         if self._follower is not None:
             self._follower.rewind()
 
-    def before_step(self, optimizer: torch.optim.Optimizer, progress: Callable[[], int]) -> None:
+    def before_step(self, optimizer: torch.optim.Optimizer, maximum: Callable[[int], int]) -> None:
+        """Sets or checks the rates. `maximum` returns the largest value of a group's ranks."""
+        session = self._session
         if self._follower is not None:
-            self._follower.move_to(progress())
+            self._follower.move_to(maximum(session.native.progress()))
+            return
+        if not self._has_stepped and maximum(self._starts_over(optimizer)):
+            raise UsageError(
+                f"job {session.name!r} resumes in the middle of its data, but the learning rate "
+                "scheduler is at its first step. Replace scheduler.step() with one call of "
+                "optimizer.follow_progress(scheduler, samples_per_step=batch_size) before the "
+                "loop, or load the state dicts of the scheduler and the optimizer"
+            )
+        self._has_stepped = True
+        groups = optimizer.param_groups
         # Every scheduler that counts steps leaves this key in the groups.
-        elif self._is_checking and "initial_lr" in optimizer.param_groups[0]:
+        counts_steps = "initial_lr" in groups[0]
+        if session.records.lacks_scheduler:
+            rates = zip(groups, self._first_rates, strict=False)
+            if counts_steps or any(group.get("lr") is not rate for group, rate in rates):
+                session.records.note_scheduler(session.native)
+        if self._is_checking and counts_steps:
             self._check_steps()
+
+    def _starts_over(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Returns whether a scheduler is new, although its worker had one earlier in this run."""
+        session = self._session
+        is_next_phase = session.pushes > 0 and session.saves.has_finished_loop
+        if self._has_loaded_state or is_next_phase:
+            return False
+        if not session.records.has_scheduled_steps(session.native):
+            return False
+        steps = [getattr(scheduler, "last_epoch", 0) for scheduler in _schedulers_of(optimizer)]
+        # A loop over epochs steps its scheduler also for those that are done.
+        return bool(steps) and max(steps) <= 0
 
     def _check_steps(self) -> None:
         # Each rank of a process group counts its own steps, as with DistributedDataParallel, so
@@ -150,3 +183,16 @@ class Scheduling:
                 "samples_per_step=batch_size) before the loop",
                 self._session.name,
             )
+
+
+def _schedulers_of(optimizer: torch.optim.Optimizer) -> list[LRScheduler]:
+    """Searches all objects, because an optimizer has no link to its schedulers."""
+    groups = set(map(id, optimizer.param_groups))
+    return [
+        found
+        for found in gc.get_objects()
+        # `isinstance` would run the code of proxies.
+        if issubclass(type(found), LRScheduler)
+        and hasattr(found, "optimizer")
+        and not groups.isdisjoint(map(id, found.optimizer.param_groups))
+    ]

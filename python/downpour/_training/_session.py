@@ -1,6 +1,7 @@
 """This process's handle of a job and its running loop. This module knows no model."""
 
 import json
+import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -15,11 +16,24 @@ from downpour._base._torch_private import profiled
 from downpour._training._computation import Computation
 from downpour._training._late_push import Gradients, LatePush
 from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
+from downpour._training._reruns import LoopRecords, Training
 from downpour._training._saves import Saves
 from downpour.data._keys import KeyKinds, Keys
 from downpour.data._schema import Schema
-from downpour.errors import ClosedError, DownpourError, NonFiniteError
+from downpour.errors import (
+    ClosedError,
+    ClusterTimeoutError,
+    DownpourError,
+    EvictedError,
+    NonFiniteError,
+    RolledBackError,
+)
 from downpour.nn._stamp import Checkpoint, Stamp
+
+_log = logging.getLogger("downpour")
+
+#: After these, the worker no longer has a job that it could save.
+_UNREACHABLE = (ClusterTimeoutError, EvictedError, RolledBackError)
 
 #: `None` says that there is no batch yet, and that a checkpoint waits for a check of the network.
 Event = _native.LoopStep | _native.ValidationDue | _native.LoopEnd | None
@@ -77,6 +91,7 @@ class Session:
         checkpoints: The URI of the job's checkpoint location, if it has one.
         is_worker: False for a job from `Cluster.open`.
         is_on_this_machine: Whether the servers can write to this machine's files.
+        training: What this worker has done with the job, also in earlier sessions.
     """
 
     def __init__(
@@ -88,12 +103,16 @@ class Session:
         *,
         is_worker: bool,
         is_on_this_machine: bool,
-        trained: set[tuple[str, int]],
+        training: Training,
     ) -> None:
         self._handle: _native.Job | None = native
         self._process = os.getpid()
-        #: The jobs that the connection has changed, with the index of the worker that did.
-        self._trained = trained
+        self.training = training
+        self.records = LoopRecords(name, index)
+        #: Stands for the iteration over a training loader that is running.
+        self._iteration: object = None
+        #: Whether the last loop over a loader or `prefetch` has not come to its end.
+        self._is_in_mid_loop = False
         self._loop: Loop | None = None
         #: The last step, until this thread has seen the engine take its gradients.
         self.late_push: LatePush | None = None
@@ -104,8 +123,13 @@ class Session:
         self.checkpoints = checkpoints
         self.is_worker = is_worker
         self.is_on_this_machine = is_on_this_machine
-        #: Whether the job was opened with `keep_checkpoints=0`.
+        #: Whether the program has not limited the number of its checkpoints.
         self.keeps_all = False
+        #: Whether the job was opened with `fresh=False`, and whether with `warm_start`.
+        self.may_continue = False
+        self.has_warm_start = False
+        #: The number of workers that the launcher or the program has announced.
+        self.expected_workers = 1
         #: Whether a trainer makes the workers wait for each other between their steps.
         self.is_lockstep = False
         #: The number of steps that this session has pushed.
@@ -135,11 +159,6 @@ class Session:
     @property
     def is_usable(self) -> bool:
         return not self.is_closed and self._process == os.getpid()
-
-    @property
-    def has_trained(self) -> bool:
-        """Whether this worker has changed the job, also through an earlier session."""
-        return (self.name, self.index) in self._trained
 
     @property
     def schema(self) -> Schema | None:
@@ -181,7 +200,27 @@ class Session:
     def train_with(self, native: _native.Loop) -> Loop:
         """Makes a new loop the job's one training loop."""
         self._loop = Loop(self, native)
+        self._is_in_mid_loop = True
         return self._loop
+
+    @contextmanager
+    def running_loader(self) -> Iterator[None]:
+        """Covers one iteration over a training loader, which counts as failed until its end."""
+        iteration = self._iteration = object()
+        self.training.is_interrupted = True
+        try:
+            yield
+            self.note_end_of_loop()
+        finally:
+            # An iterator that the program has left may be closed during the next one.
+            if self._iteration is iteration:
+                self._iteration = None
+                self.records.run = None
+
+    def note_end_of_loop(self) -> None:
+        self._is_in_mid_loop = False
+        self.training.is_interrupted = False
+        self.saves.has_finished_loop = True
 
     def is_training_with(self, loop: Loop) -> bool:
         return self._loop is loop
@@ -206,8 +245,7 @@ class Session:
     ) -> list[Floats] | None:
         """Returns the new dense values, unless a loop's next batch brings them."""
         _signals.exit_if_terminated()
-        self._note_update()
-        self.pushes += 1
+        self._note_push()
         tables, dense, loss = gradients
         with profiled("downpour::push"):
             return self.native.push(tables, dense, samples, loss, computation)
@@ -234,8 +272,7 @@ class Session:
             if deferred is None:
                 return None
             try:
-                self._note_update()
-                self.pushes += 1
+                self._note_push()
                 self.late_push = LatePush(deferred, transfer, gradients)
             except BaseException:
                 # Everything else would wait for this push.
@@ -273,13 +310,17 @@ class Session:
         return weights / self.native.mean_weight(values)
 
     def write_rows(self, table: str, keys: Keys, rows: Floats, keep_state: bool) -> None:
-        self._note_update()
+        self.saves.note_update()
         write = self.native.update_rows if keep_state else self.native.write_rows
         write(table, keys, rows)
 
-    def _note_update(self) -> None:
+    def _note_push(self) -> None:
+        self.pushes += 1
         self.saves.note_update()
-        self._trained.add((self.name, self.index))
+        self.saves.has_finished_loop = False
+        self.records.note_work()
+        self.training.has_steps = True
+        self.training.is_interrupted = self._iteration is not None
 
     def has_fixed_rounds(self) -> bool:
         """Returns whether the job's mode has rounds that wait for all workers, as "sync" has."""
@@ -312,10 +353,11 @@ class Session:
             self.saves.note_assignment()
         return due
 
-    def save(self, stamp: Stamp, location: str) -> Checkpoint:
+    def save(self, stamp: Stamp, location: str, is_temporary: bool = False) -> Checkpoint:
         """Takes a checkpoint of the current state, which is `stamp`."""
         checkpoint = Checkpoint(location, self.native.name(), self.native.save(location))
-        self.saves.note_checkpoint(stamp, checkpoint)
+        if not is_temporary:
+            self.saves.note_checkpoint(stamp, checkpoint)
         return checkpoint
 
     def restore(self, checkpoint: Checkpoint) -> None:
@@ -328,10 +370,25 @@ class Session:
         self.lead_loops()
         if self.native.consistency() != consistency:
             self.native.set_consistency(consistency)
-        self.saves.note_restore()
+        self.saves.note_restore(checkpoint)
 
     def is_save_due_at_close(self) -> bool:
         return bool(self.checkpoints) and self.saves.is_due_at_close(self.native.other_workers)
+
+    def is_save_due_after(
+        self, error: BaseException, has_forward: bool, has_gradients: bool
+    ) -> bool:
+        """Returns whether a program that fails leaves a model that only this process would save."""
+        if _signals.is_stop(error) or _signals.is_terminated() or isinstance(error, _UNREACHABLE):
+            return False
+        if not self.saves.has_finished_loop:
+            # The model may have diverged, and the last checkpoint is then the better one.
+            is_in_step = has_gradients or (has_forward and self._is_in_mid_loop)
+            if is_in_step or isinstance(error, NonFiniteError):
+                return False
+            if self.checkpoints and self._is_in_mid_loop and self.native.other_workers():
+                return False
+        return self.is_save_due_at_close()
 
     def finish(self, stamp: Stamp) -> None:
         """Leaves the job, whose state is `stamp`, and saves it if that is due."""
@@ -345,13 +402,24 @@ class Session:
             self.save(stamp, self.checkpoints)
         self._handle = None
 
-    def abort(self, error: BaseException | None) -> None:
-        """Leaves the job within seconds, even if the cluster does not respond."""
+    def abort(self, error: BaseException | None, saves: bool = False) -> None:
+        """Leaves the job within seconds, even if the cluster does not respond. Then it may save."""
         native = self.native
         self._handle = None
         self.close_loop()
         failed = error is not None and not _signals.is_stop(error)
+        is_past_training = failed and self.saves.has_finished_loop
+        self.training.is_interrupted |= not is_past_training or isinstance(error, _UNREACHABLE)
         native.abort(failed, may_be_caused_by_batch(error))
+        if saves and self.checkpoints:
+            try:
+                native.save(self.checkpoints)
+            except DownpourError as cause:
+                self.warn_of_failed_save(cause)
+
+    def warn_of_failed_save(self, cause: DownpourError) -> None:
+        """Reports what must not hide the error with which the program is ending."""
+        _log.warning("job %r could not be saved after the program's error: %s", self.name, cause)
 
 
 def may_be_caused_by_batch(error: BaseException | None) -> bool:

@@ -20,10 +20,11 @@ from downpour._training._step import Step
 from downpour.errors import CheckpointError, ClusterError, NotFoundError, UsageError
 from downpour.nn._rows import TableRows
 from downpour.nn._stamp import Checkpoint, Stamp, checksum
+from downpour.nn._unsaved import UnsavedEntry
 
 _log = logging.getLogger("downpour")
 
-#: The number of state dicts whose rows a job keeps.
+#: The number of state dicts whose rows a job keeps if the program limits its checkpoints.
 _KEPT_MAX = 50
 #: How long retention spares the final checkpoint of a job, once a state dict names it.
 _FINAL_SECONDS = 30 * 24 * 3600
@@ -71,6 +72,8 @@ class StateDicts:
         # This is a location of its own, so that scheduled checkpoints do not displace these.
         self._default_location = own and f"{own.rstrip('/')}/state-dicts"
         self._location = self._default_location
+        #: Whether a trainer's adapter decides where the rows are saved, and when.
+        self._is_adapted = False
         #: New locations by their last component, for a trainer's checkpoint that may have moved.
         self._moved: dict[str, str] = {}
         #: The state in which the job was closed.
@@ -83,12 +86,12 @@ class StateDicts:
     @contextmanager
     def saving_to(self, location: str | None) -> Iterator[None]:
         """Makes the state dicts of this block save the job in `location`, or not at all."""
-        previous = self._location
-        self._location = location
+        previous = self._location, self._is_adapted
+        self._location, self._is_adapted = location, True
         try:
             yield
         finally:
-            self._location = previous
+            self._location, self._is_adapted = previous
 
     def prefer(self, location: str) -> None:
         """Makes `location` stand for any other that has the same last component."""
@@ -132,7 +135,15 @@ class StateDicts:
             self._keep_final(stamp.checkpoint)
         checksums = [checksum(path, tensor) for path, tensor in model.mirror.tensors().items()]
         destination[key] = replace(stamp, checksums=checksums, layout=model.layout()).to_tensor()
+        if not (self._is_adapted or self._is_lasting(stamp.checkpoint)):
+            destination[key] = destination[key].as_subclass(UnsavedEntry)
         self._entry = (key, destination[key])
+
+    def _is_lasting(self, checkpoint: Checkpoint | None) -> bool:
+        session = self._session
+        if checkpoint is None:
+            return False
+        return session.saves.outlasts_cluster(checkpoint) or not session.is_worker
 
     def _take(self, model: Model) -> Stamp:
         model.step.catch_up()
@@ -151,7 +162,7 @@ class StateDicts:
             if _native.prune_checkpoints(latest, _KEPT_MAX):
                 self._warn_once(
                     f"{latest.uri} keeps the rows of the latest {_KEPT_MAX} state dicts, so older "
-                    "ones can no longer be loaded; to keep all, pass keep_checkpoints=0"
+                    "ones can no longer be loaded; to keep all, omit `keep_checkpoints`"
                 )
         except CheckpointError as error:
             self._warn_once(

@@ -35,7 +35,7 @@ from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
 from downpour._training._variables import Variable
 from downpour._training._writes import Layers
-from downpour.errors import NonFiniteError, UsageError
+from downpour.errors import ClusterError, NonFiniteError, UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection, pull_rows
 from downpour.nn._rows import EmbeddingModule, TableRows, row_gradients
 
@@ -97,7 +97,6 @@ class Step:
         self.owner: DenseOwner | None = None
         #: Returns whether the rows of the current batch get gradients.
         self.pushes_rows: Callable[[], bool] = lambda: True
-        self._has_checked_clipping = False
         #: Runs before a loop starts, which resets the optimizer state of a rule that has changed.
         self.before_training: Callable[[], None] = lambda: None
         self._last_loss: float | None = None
@@ -369,9 +368,13 @@ class Step:
             rows = None if exact else self._batch_rows
             selections = [] if rows is None else list(filter(None, map(rows.select, groups)))
             if len(selections) < len(groups):
-                selections = pull_rows(native, groups, trains, exact, module.rows_device)
+                try:
+                    selections = pull_rows(native, groups, trains, exact, module.rows_device)
+                except ClusterError:
+                    self._session.training.is_interrupted |= trains
+                    raise
         if trains:
-            self._state = State.PUSHED_AND_OPEN if self._is_behind else State.OPEN
+            self.begin()
             for request in chain.from_iterable(groups):
                 if request.table in self._possible_codes:
                     self._possible_codes[request.table] = request
@@ -379,12 +382,19 @@ class Step:
             self._passes.note_forward()
         return selections
 
+    def begin(self) -> None:
+        self._state = State.PUSHED_AND_OPEN if self._is_behind else State.OPEN
+
     def note_backward(self, lookups: Sequence[Request], table: TableRows) -> None:
         self._passes.note_backward(lookups, table)
 
     def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
         """Returns the lengths of bags on the device, if they have come with the batch."""
         return None if self._batch_rows is None else self._batch_rows.find_lengths(lengths)
+
+    @property
+    def has_samples(self) -> bool:
+        return bool(self._samples)
 
     def count_samples(self, module: nn.Module, samples: int) -> None:
         self._samples[id(module)] += samples
@@ -453,10 +463,10 @@ class Step:
                 self._drop(native)
             else:
                 self._send(native, loss, samples)
-                self._warn_of_local_clipping(native)
         except BaseException:
             # The program may look at the gradients of a step that has failed, or discard them.
             self._divide_gradients()
+            self._session.training.is_interrupted = True
             raise
 
     def _divide_gradients(self) -> None:
@@ -512,7 +522,7 @@ class Step:
     def _check_step(self, native: _native.Job, dense: Reading | None) -> None:
         self._layers.check()
         self._mirror.check_before_push(dense)
-        self._warn_of_changed_tables()
+        self._check_tables()
         self._require_exact_codes(native)
         self._warn_of_missing_gradients()
         self._report_newly_frozen(native)
@@ -664,28 +674,6 @@ class Step:
             native.declare_frozen(dict.fromkeys(new, True))
             self._reported_frozen |= new
 
-    def _warn_of_local_clipping(self, native: _native.Job) -> None:
-        is_clipped = any(rows.was_clipped_locally for rows in self._tables.values())
-        # Workers that start late have joined by the end of the first round.
-        if self._has_checked_clipping or not is_clipped or self.pushes < 2:
-            return
-        self._has_checked_clipping = True
-        if self.owner is not None and self.owner.is_collective:
-            warnings.warn(
-                "torch.nn.utils cannot clip the rows of all ranks together with the dense weights; "
-                "call optimizer.clip_grad_norm_(max_norm) instead",
-                RuntimeWarning,
-                stacklevel=3,
-            )
-        elif native.consistency() == "sync" and native.other_workers():
-            warnings.warn(
-                "torch.nn.utils has clipped this worker's gradient before it was averaged, which "
-                "DistributedDataParallel would do afterward; for its result, call "
-                'optimizer.clip_grad_norm_(max_norm) in a job with consistency="sync"',
-                RuntimeWarning,
-                stacklevel=3,
-            )
-
     def _require_exact_codes(self, native: _native.Job) -> None:
         """Fails if compression has rounded the whole numbers of a table that gets no gradient."""
         for name, request in list(self._possible_codes.items()):
@@ -716,9 +704,8 @@ class Step:
         if missing and self.pushes_rows():
             warnings.warn(
                 f"the rows of {', '.join(repr(rows.table.name) for rows in missing)} got no "
-                "gradient in this step and are not trained; check that the model is in training "
-                "mode, that backward() ran after zero_grad(), and that activation checkpointing "
-                "uses use_reentrant=False",
+                "gradient in this step and are not trained; check that backward() ran after "
+                "zero_grad(), and that activation checkpointing uses use_reentrant=False",
                 RuntimeWarning,
                 stacklevel=3,
             )
@@ -784,6 +771,7 @@ class Step:
         """Fails if the program has changed the model in a way that the job cannot keep."""
         self._layers.check()
         self._mirror.check_unchanged()
+        self._check_tables()
 
     @property
     def _is_in_progress(self) -> bool:
@@ -834,7 +822,7 @@ class Step:
         if not self.has_gradients:
             self._close_tables()
         mirror.check_unchanged()
-        self._warn_of_changed_tables()
+        self._check_tables()
         self._find_assignments()
         values = native.refresh()
         self._load_dense(values, keep_buffers)
@@ -843,9 +831,9 @@ class Step:
             mirror.load_exact_buffers(native.read_dense)
         self.make_exact()
 
-    def _warn_of_changed_tables(self) -> None:
+    def _check_tables(self) -> None:
         for rows in self._tables.values():
-            rows.warn_if_changed()
+            rows.check_unchanged()
 
     def _load_dense(
         self,
@@ -859,7 +847,7 @@ class Step:
         self._mirror.check_before_write()
         # A step looks at the tables before its push.
         if not is_of_step:
-            self._warn_of_changed_tables()
+            self._check_tables()
         has_gradients = self.has_gradients
         if self._mirror.has_buffers:
             # The step's download tells whether the program has set those statistics.

@@ -3,6 +3,7 @@
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 
 from torch import nn
 
@@ -15,7 +16,7 @@ from downpour._training._table import Table
 from downpour._training._variables import MergeRule
 from downpour.data._source import Source
 from downpour.data._stream import Stream
-from downpour.errors import UsageError
+from downpour.errors import DownpourError, UsageError
 from downpour.nn._stamp import Checkpoint, Stamp
 
 _log = logging.getLogger("downpour")
@@ -89,13 +90,17 @@ class Worker:
             self.model.step.store_resets()
             self.model.step.store_buffers()
 
-    def save(self, location: str) -> Checkpoint:
+    def save(self, location: str, is_temporary: bool = False) -> Checkpoint:
         if self.model is not None:
             self.model.step.prepare_save()
         stamp = self.state_dicts.current_if_known(self.model)
         if self._may_check_network(stamp):
             self.require_model().network.check()
-        return self.session.save(stamp, location)
+        return self.session.save(stamp, location, is_temporary)
+
+    def save_for_export(self, location: str) -> str:
+        """Returns the name of a new checkpoint. Only the job's own location outlasts the export."""
+        return self.save(location, is_temporary=location != self.session.checkpoints).name
 
     def _may_check_network(self, stamp: Stamp) -> bool:
         # The state of a model with tables is unknown if a server has stopped. A save goes on then.
@@ -131,16 +136,17 @@ class Worker:
             self.restore(checkpoint, keeps_model=False)
         self._has_recovered = True
 
-    def warn_of_stale_weights(self) -> None:
-        try:
+    def require_current_weights(self, model: AttachedModel) -> None:
+        """Fails if a model for predictions would pair older dense weights with the job's rows."""
+        if model.trains or not model.mirror.tensors():
+            return
+        with suppress(UsageError):
             if _native.Group.recovery_checkpoint(self.session.native) is None:
                 return
-        except UsageError:
-            pass
-        _log.warning(
-            "the dense weights of job %r are older than its rows, because a process group stores "
-            "them only for checkpoints; for a whole model, pass `checkpoint` to cluster.open()",
-            self.session.name,
+        raise UsageError(
+            f"the dense weights of job {self.session.name!r} are older than its rows, because a "
+            "process group stores them only for checkpoints; for a whole model, pass `checkpoint` "
+            "to cluster.open(), or wait until the group has finished"
         )
 
     def close(self) -> None:
@@ -163,6 +169,39 @@ class Worker:
         self._remove_hooks()
         if lost_write is not None:
             raise lost_write
+        self.session.records.require_trained("close")
+
+    def fail(self, error: BaseException) -> None:
+        """Leaves the job after an error of the program, which must not cost a whole model."""
+        if not self.session.is_usable:
+            return
+        saves = False
+        try:
+            saves = self._prepare_save_after(error)
+        except DownpourError as cause:
+            self.session.warn_of_failed_save(cause)
+        finally:
+            self._remove_hooks()
+            self.session.abort(error, saves)
+
+    def _prepare_save_after(self, error: BaseException) -> bool:
+        """Returns whether the job must be saved, and if so gives it what only the model has."""
+        model = self.model
+        has_forward = model is not None and model.step.is_open
+        has_gradients = model is not None and model.step.has_gradients
+        if not self.session.is_save_due_after(error, has_forward, has_gradients):
+            return False
+        if model is not None and model.group is not None:
+            # The other ranks could not help to store the dense weights.
+            return model.group.is_stored
+        if model is not None and model.trains:
+            if has_forward:
+                model.step.discard()
+            model.step.store_buffers()
+            # A model that may have failed in its forward pass would lose its stored network.
+            if not has_forward:
+                model.network.check_if_trained()
+        return True
 
     def abort(self, error: BaseException | None = None) -> None:
         """Leaves the job within seconds, even if the cluster does not respond."""

@@ -4,9 +4,9 @@ A table has a name in place of a size. Any 64-bit integer is an ID, as `int64` o
 the same bits, and so is any string. `downpour.PADDING`, `None` among strings and the empty string
 embed to zeros. Modules with the same table name share their rows.
 
-A row is created by the first push that has a gradient for it, so `model.eval()` and
-`torch.no_grad()` create none. Results are on the module's device, and IDs are best left on the
-CPU. `torch.compile` leaves these modules out of its graphs, so it needs `fullgraph=False`.
+A row is created by the first push that has a gradient for it, so a prediction creates none. Results
+are on the module's device, and IDs are best left on the CPU. `torch.compile` leaves these modules
+out of its graphs, so it needs `fullgraph=False`.
 
 The modules work once the model has been passed to `Job.optimizer` or `Job.attach`.
 """

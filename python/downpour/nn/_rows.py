@@ -8,11 +8,11 @@ Most programs never look at that parameter. So the gradient of a lookup stays on
 its tables, and is divided among their parameters only when the program touches one of them.
 """
 
-import warnings
+import copy
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, SupportsIndex, TypeVar, cast
 
 import numpy as np
 import torch
@@ -23,14 +23,17 @@ from torch.types import Device
 from downpour import _native
 from downpour._base import _check, _device, _torch_private
 from downpour._base._device import Floats
+from downpour._base._environment import group_size
 from downpour.data._keys import Keys
 from downpour.data._storage import Storage
 from downpour.errors import UsageError
 from downpour.init import Initializer, Normal
 from downpour.nn import _gradient, _stamp
 from downpour.nn._batch_rows import Request
+from downpour.nn._fill import Fill, WatchedParameter, reject_other_write, set_data
 from downpour.nn._interception import Handler
 from downpour.nn._stamp import Stamp
+from downpour.nn._unsaved import UnsavedEntry, reject_saving
 
 _Module = TypeVar("_Module", bound="EmbeddingModule")
 _Settings = tuple[tuple[str, str], ...]
@@ -64,6 +67,11 @@ class TableDefinition(NamedTuple):
     def layout(self) -> tuple[str, int, tuple[str, float, float], _Settings | None]:
         """All but the limit, which the job knows as a part of the table's rule."""
         return self.name, self.dim, self.init, self.storage
+
+    def describe(self) -> str:
+        """Returns the words by which a state dict's `layout` tells what its table was like."""
+        kind, first, second = self.init
+        return f"{self.dim} wide with the init {kind}({first:g}, {second:g})"
 
     @staticmethod
     def checked(
@@ -99,20 +107,10 @@ class InitialRows(NamedTuple):
 
 
 _NO_KEYS: Keys = np.empty(0, np.int64)
-#: Replaces a parameter's values, which `_WatchedParameter` would take for an initialization.
-_set_data = cast(Any, Tensor.data).__set__
 #: Access a parameter's gradient without the checks of `_OpenParameter`.
 _grad = cast(Any, Tensor.grad)
 #: The tables by the `id` of their `_OpenParameter`, whose own attributes a copy would take along.
 _open_tables: weakref.WeakValueDictionary[int, "TableRows"] = weakref.WeakValueDictionary()
-
-
-def warn_of_initialization(table: str) -> None:
-    message = (
-        f"initializing the parameter of table {table!r} has no effect, because the servers create "
-        "its rows; pass `init=` to its module instead"
-    )
-    warnings.warn(message, RuntimeWarning, stacklevel=5)
 
 
 class RowKeys(NamedTuple):
@@ -180,15 +178,15 @@ class TableRows:
     def mark_as_unchanged(self) -> None:
         self._known_version = _torch_private.version(self.parameter)
 
-    def warn_if_changed(self) -> None:
+    def check_unchanged(self) -> None:
         if self._is_in_model and _torch_private.version(self.parameter) != self._known_version:
             self.mark_as_unchanged()
-            warn_of_initialization(self.table.name)
+            reject_other_write(self.table.name, is_attached=True)
 
-    def note_lookup(self, is_trained: bool) -> None:
+    def note_lookup(self, is_trained: bool, is_step: bool) -> None:
         # In a process group, the optimizer's parameter is not the one that users freeze.
         self.parameter.requires_grad = is_trained
-        self.expects_gradient |= is_trained
+        self.expects_gradient |= is_trained and is_step
 
     @property
     def has_gradient(self) -> bool:
@@ -205,7 +203,7 @@ class TableRows:
     def open(self) -> None:
         """Starts to check what the program does with the parameter's gradient."""
         parameter = self.parameter
-        if type(parameter) in (nn.Parameter, _WatchedParameter):
+        if type(parameter) in (nn.Parameter, WatchedParameter):
             self._closed_class = type(parameter)
             parameter.__class__ = _OpenParameter
         if _open_tables.get(id(parameter)) is not self:
@@ -278,7 +276,7 @@ class TableRows:
             self._empty = parameter.detach()
         _grad.__set__(parameter, None)
         self.keys = keys
-        _set_data(parameter, values)
+        set_data(parameter, values)
         _grad.__set__(parameter, gradient)
 
     def release(self) -> None:
@@ -288,7 +286,7 @@ class TableRows:
         self.keys = _NO_KEYS
         self.expects_gradient = False
         if self._empty is not None:
-            _set_data(self.parameter, self._empty)
+            set_data(self.parameter, self._empty)
             self._empty = None
 
 
@@ -314,23 +312,7 @@ class Found(NamedTuple):
     padding: int | None
 
 
-class _WatchedParameter(nn.Parameter):
-    """A table's parameter. Writes through `data` also change its version."""
-
-    @property
-    def data(self) -> Tensor:
-        return self.detach()
-
-    @data.setter
-    def data(self, values: Tensor) -> None:
-        is_cast = (values.dtype, values.device) != (self.dtype, self.device)
-        is_same = values.untyped_storage() is self.untyped_storage()
-        if values.shape != self.shape or not (is_cast or is_same):
-            torch.autograd.graph.increment_version(self)
-        _set_data(self, values)
-
-
-class _OpenParameter(_WatchedParameter):
+class _OpenParameter(WatchedParameter):
     """A table's parameter from a training lookup until the step, when a program may use its `grad`.
 
     Every access to such a tensor runs Python code, so the parameter has this class no longer.
@@ -378,12 +360,16 @@ class _OpenParameter(_WatchedParameter):
                 table.assign(gradient)
 
 
+class _Clipped(Protocol):
+    was_clipped_locally: bool
+
+
 @contextmanager
-def noticing_clipping(parameter: Tensor, table: TableRows) -> Iterator[None]:
-    """Tells `table` if PyTorch clips `parameter`, which stands for it but never holds its rows."""
+def noticing_clipping(parameter: Tensor, watcher: _Clipped) -> Iterator[None]:
+    """Tells `watcher` if PyTorch clips a parameter that never holds rows."""
 
     def read(self: Tensor) -> Tensor | None:
-        table.was_clipped_locally |= _torch_private.is_called_by_clipping()
+        watcher.was_clipped_locally |= _torch_private.is_called_by_clipping()
         gradient: Tensor | None = _grad.__get__(self)
         return gradient
 
@@ -404,6 +390,14 @@ class RowSource(Protocol):
     def name(self) -> str:
         """Tells a copy of the module where its rows have stayed."""
 
+    @property
+    def has_trained(self) -> bool:
+        """Whether the rows, and the dense weights that belong to them, may have been trained."""
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the rows have a checkpoint, or get one when the job is closed."""
+
     def lookup(
         self, module: "EmbeddingModule", groups: Sequence[Sequence[Request]], argument: str
     ) -> list[Found]:
@@ -416,10 +410,10 @@ class RowSource(Protocol):
         """Returns the lengths of bags on the device, if they have come with the rows."""
 
     def count_samples(self, module: "EmbeddingModule", samples: int) -> None:
-        """Notes the size of a forward pass that trains."""
+        """Notes the size of the last lookup, which may get a gradient."""
 
-    def note_new_mode(self, module: "EmbeddingModule") -> None:
-        """Notes that the module is about to switch between training and evaluation."""
+    def note_mode(self, module: "EmbeddingModule", is_training: bool) -> None:
+        """Notes that the program is about to set the module's mode."""
 
     def add_stamp(self, destination: MutableMapping[str, Tensor], key: str) -> None:
         """Adds the entry that stands for the rows to a state dict."""
@@ -430,6 +424,12 @@ class RowSource(Protocol):
 
 class EmbeddingModule(nn.Module):
     """The base class of the modules in `downpour.nn`."""
+
+    #: Whether the module has been unfrozen in a job, so that its `initial_rows` may be outdated.
+    has_been_trainable = False
+    #: For a copy, whether the original had been trained, and whether its job had been saved.
+    _is_copy_of_trained = False
+    _is_copy_of_saved = False
 
     def __init__(
         self, tables: Sequence[TableDefinition], device: Device, dtype: torch.dtype | None
@@ -451,9 +451,58 @@ class EmbeddingModule(nn.Module):
         self.loaded_stamp: Stamp | None = None
         #: For a copy of an attached module, the name of the job that has the rows.
         self.copied_from: str | None = None
+        self._fills = {name: Fill() for name in names}
         for name, table in self.definitions.items():
             empty = torch.empty(0, table.dim, device=device, dtype=dtype)
-            self.register_parameter(name, _WatchedParameter(empty))
+            self.register_parameter(name, WatchedParameter(empty))
+        self._follow_fills(set())
+
+    @property
+    def trained_in(self) -> str | None:
+        """The job whose training has changed the module's rows, if there is one."""
+        if self.initial_rows is not None and not self.has_been_trainable:
+            return None
+        if self.row_source is not None:
+            return self.row_source.name if self.row_source.has_trained else None
+        return self.copied_from if self._is_copy_of_trained else None
+
+    def _other_writes(self) -> set[str]:
+        """Returns the parameters that have been written in a way that no initializer expresses."""
+        # DistributedDataParallel also writes to every parameter, when it broadcasts them.
+        if self.row_source is not None or group_size():
+            return set()
+        fills = self._fills.items()
+        return {name for name, fill in fills if not fill.is_last_write(self.get_parameter(name))}
+
+    def _follow_fills(self, other_writes: set[str]) -> None:
+        """Records the fills of the current parameters, which may have replaced earlier ones."""
+        for name, fill in self._fills.items():
+            parameter = self.get_parameter(name)
+            fill.version = -1 if name in other_writes else _torch_private.version(parameter)
+            fill.follow(parameter)
+
+    def adopt_fills(self, trains: bool, is_stored: Callable[[TableDefinition], bool]) -> None:
+        """Makes the fill of each parameter the `init` of its table, before the first attachment.
+
+        Args:
+            is_stored: Returns whether a job has this table, which then keeps its initializer.
+
+        Raises:
+            UsageError: The model trains, and a write cannot take effect.
+        """
+        if self.row_source is not None:
+            return
+        other_writes = self._other_writes()
+        layout = self.loaded_stamp.layout if self.loaded_stamp else {}
+        for name, table in self.definitions.items():
+            init = self._fills[name].init
+            if name in other_writes or (init is not None and self.initial_rows is not None):
+                if trains:
+                    reject_other_write(table.name, is_attached=False)
+            elif init is not None:
+                is_loaded = layout.get(f"table {table.name!r}", "").startswith(table.describe())
+                if not (is_loaded or is_stored(table)):
+                    self.definitions[name] = table._replace(init=init.definition())
 
     def attach_to(self, source: RowSource, parameters: Mapping[str, nn.Parameter] | None) -> None:
         """Takes the rows from `source`, and adopts its `parameters` by table if it has any."""
@@ -469,14 +518,16 @@ class EmbeddingModule(nn.Module):
     def _watch_parameters(self, watches: bool) -> None:
         for parameter in self.parameters():
             _divide_gradient(parameter)
-            if type(parameter) in (nn.Parameter, _WatchedParameter, _OpenParameter):
-                parameter.__class__ = _WatchedParameter if watches else nn.Parameter
+            if type(parameter) in (nn.Parameter, WatchedParameter, _OpenParameter):
+                parameter.__class__ = WatchedParameter if watches else nn.Parameter
 
     def _apply(self: _Module, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> _Module:
         # Some conversions of `Module.to` reject a subclass of Parameter, and others drop it.
+        other_writes = self._other_writes()
         self._watch_parameters(False)
         super()._apply(fn, recurse)
         self._watch_parameters(self._is_watched)
+        self._follow_fills(other_writes)
         return self
 
     @property
@@ -517,12 +568,12 @@ class EmbeddingModule(nn.Module):
         return self.initial_rows.values[rows]
 
     def _count_samples(self, samples: int) -> None:
-        if self.row_source is not None and self.training and torch.is_grad_enabled():
+        if self.row_source is not None and torch.is_grad_enabled():
             self.row_source.count_samples(self, samples)
 
     def train(self: _Module, mode: bool = True) -> _Module:
-        if self.row_source is not None and mode != self.training:
-            self.row_source.note_new_mode(self)
+        if self.row_source is not None:
+            self.row_source.note_mode(self, mode)
         return super().train(mode)
 
     def __getattr__(self, name: str) -> Tensor | nn.Module:
@@ -539,11 +590,40 @@ class EmbeddingModule(nn.Module):
         state = {**super().__getstate__(), "row_source": None, "_is_watched": True}
         if self.row_source is not None:
             state["copied_from"] = self.row_source.name
+            state["_is_copy_of_trained"] = self.row_source.has_trained
+            state["_is_copy_of_saved"] = self.row_source.is_saved
+        other_writes = self._other_writes()
+        state["_fills"] = {
+            name: Fill(fill.init, -(name in other_writes)) for name, fill in self._fills.items()
+        }
         parameters = {
-            name: _WatchedParameter(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
+            name: WatchedParameter(rows.new_empty(0, rows.shape[1]), rows.requires_grad)
             for name, rows in self.named_parameters()
         }
         return _torch_private.with_parameters(state, parameters)
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        super().__setstate__(state)
+        # The file of an earlier release has none.
+        vars(self).setdefault("_fills", {name: Fill() for name in self.definitions})
+        self._watch_parameters(True)
+        self._follow_fills({name for name, fill in self._fills.items() if fill.version < 0})
+
+    def __copy__(self: _Module) -> _Module:
+        copied = type(self).__new__(type(self))
+        copied.__setstate__(self.__getstate__())
+        return copied
+
+    def __deepcopy__(self: _Module, memo: dict[int, object]) -> _Module:
+        copied = memo[id(self)] = type(self).__new__(type(self))
+        copied.__setstate__(copy.deepcopy(self.__getstate__(), memo))
+        return copied
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
+        source = self.row_source
+        if self.trained_in and not (self._is_copy_of_saved if source is None else source.is_saved):
+            reject_saving("the model")
+        return super().__reduce_ex__(protocol)
 
     def _set_initial(self, rows: InitialRows) -> None:
         self.initial_rows = rows
@@ -557,6 +637,8 @@ class EmbeddingModule(nn.Module):
             return
         stamp = self.loaded_stamp or Stamp(self.copied_from)
         destination[key] = stamp.to_tensor()
+        if stamp.checkpoint is None and (self.trained_in or stamp.version is not None):
+            destination[key] = destination[key].as_subclass(UnsavedEntry)
         if self.initial_rows is not None and stamp.job is None:
             destination[prefix + "weight"] = self.initial_rows.values
 
