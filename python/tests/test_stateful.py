@@ -16,13 +16,12 @@ import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
 import clusters
 import pandas as pd
 import pytest
-import torch
 from clusters import (
     JOB,
     KEYS,
@@ -46,107 +45,19 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
+from stateful_models import DIM, SCHEMA, Counter, Model, OwningCounter, items, owned, scores, seen
 from support import stored
 
 import downpour
 from downpour._evaluation import _evaluate, _retrieval
 from downpour._export import _graph
-from downpour._training import _exact, _packing
 from downpour.data import _signature
 
 LOCATIONS = ("own", "other")
 FOREIGN_FILES = ("notes.txt", f"{JOB}/2024-01-15/day.csv", f"{JOB}/1/manifest.json")
 
-#: The rows are wide enough to be compressed, which leaves small counts as they are. Three of them
-#: fill a segment of a disk.
-DIM = 4096
-SCHEMA = {"dim": DIM, "key": [{"column": "key", "table": "t", "raw": True}]}
-#: The sums start just below a carry through all their digits.
-SEEN_OFFSET = 2**48 - 2
-
 some_keys = st.lists(st.sampled_from(KEYS), min_size=1, unique=True)
 locations = st.sampled_from(LOCATIONS)
-
-
-class Counter(clusters.Counter):
-    """A counter with an item set, which sees the batches of the stream.
-
-    Its buffer `seen` sums the training lookups of each key, even while the table is frozen.
-    """
-
-    def attach(self, job, rule):
-        self.items = downpour.nn.ItemSet(SCHEMA, "key")
-        self.seen = torch.nn.Buffer(torch.full([len(KEYS)], SEEN_OFFSET))
-        self.table.register_forward_pre_hook(self.count_lookups)
-        self.optimizer = job.optimizer(
-            self, sparse=rule, dense=self.dense(), buffers={"seen": "sum"}
-        )
-
-    def dense(self):
-        return downpour.optim.Adam()
-
-    def count_lookups(self, table, arguments):
-        if table.training and torch.is_grad_enabled():
-            self.seen += torch.bincount(arguments[0].flatten() - KEYS[0], minlength=len(KEYS))
-
-    def learn(self, batch):
-        self.items.observe(batch)
-        self.push(batch["key"])
-
-
-class Marking(torch.optim.Optimizer):
-    """Subtracts the gradients. It has no rate to be lowered, and a number as its state."""
-
-    def __init__(self, parameters):
-        super().__init__(parameters, {})
-
-    def step(self, closure=None):
-        for parameter in self.param_groups[0]["params"]:
-            if parameter.grad is not None:
-                parameter.data -= parameter.grad
-                # Not every loop calls `zero_grad`, which the rows do not need.
-                parameter.grad = None
-
-
-class OwningCounter(Counter):
-    """A counter whose workers own the dense weights. The weight `trained` counts as `seen` does."""
-
-    def dense(self):
-        self.trained = torch.nn.Parameter(torch.zeros(len(KEYS)))
-        self.marking = Marking(self.parameters())
-        return self.marking
-
-    def count_lookups(self, table, arguments):
-        before = self.seen.clone()
-        super().count_lookups(table, arguments)
-        if table.training and torch.is_grad_enabled():
-            self.trained.backward((before - self.seen).float())
-
-
-@dataclass(frozen=True)
-class Model:
-    life: int
-    rows: dict[int, int]
-    #: The number of the stream's files that the job has read.
-    streamed: int = 0
-    #: Whether the stored network negates the counts.
-    negated: bool = False
-    #: The column of item IDs in the job's signature.
-    item_id: str = "key"
-    #: The keys that the item set has counted.
-    items: list[int] = field(default_factory=list)
-    #: How often each of `KEYS` has been in a step.
-    seen: tuple[int, ...] = (0,) * len(KEYS)
-    #: The samples that the job has trained.
-    progress: int = 0
-    #: The optimizer state of an `OwningCounter`.
-    mark: int | None = None
-
-    def counts(self):
-        return [self.rows.get(key, 0) for key in KEYS]
-
-    def scores(self):
-        return [-count if self.negated else count for count in self.counts()]
 
 
 class Lifecycle(RuleBasedStateMachine):
@@ -231,18 +142,35 @@ class Lifecycle(RuleBasedStateMachine):
     def change(self, rows):
         self.live = replace(self.live, rows=self.live.rows | rows)
 
-    def count(self, keys, times=1):
+    def count(self, keys, times=1, is_seen=True):
         """Notes that the job has taken steps for some distinct keys."""
         if not self.is_frozen:
             self.change({key: self.live.rows.get(key, 0) + times for key in keys})
         pairs = zip(KEYS, self.live.seen, strict=True)
-        seen = tuple(old + times * (key in keys) for key, old in pairs)
+        seen = tuple(old + times * (is_seen and key in keys) for key, old in pairs)
         self.live = replace(self.live, seen=seen, progress=self.live.progress + times * len(keys))
 
     @rule(keys=some_keys)
     def train(self, keys):
         self.counter.push(keys)
         self.count(keys)
+
+    @rule(keys=some_keys)
+    def train_in_evaluation_mode(self, keys):
+        self.counter.eval().push(keys, times=2)
+        self.counter.train()
+        self.count(keys, 2, is_seen=False)
+
+    @rule(keys=some_keys, has_loader=st.booleans())
+    def fail_after_training(self, keys, has_loader):
+        loader = self.job.loader({"key": keys}, SCHEMA, 4, seed=next(self.numbers))
+        with suppress(FileNotFoundError), self.job:
+            for batch in loader if has_loader else [{"key": keys}]:
+                self.counter.push(batch["key"])
+            raise FileNotFoundError
+        self.count(keys)
+        self.record("own", current(self.own))
+        self.join()
 
     @rule(keys=some_keys, first_steps=st.integers(0, 3))
     def train_a_file_in_two_workers(self, keys, first_steps):
@@ -255,7 +183,7 @@ class Lifecycle(RuleBasedStateMachine):
                 for batch in itertools.islice(batches, steps):
                     counter.push(batch["key"])
 
-        with self.cluster.connection.job(JOB, worker=1) as other:
+        with self.cluster.connection.job(JOB, worker=1, fresh=False) as other:
             counter = self.kind(other, DIM)
             counter.table.requires_grad_(not self.is_frozen)
             work(other, counter, first_steps)
@@ -366,7 +294,7 @@ class Lifecycle(RuleBasedStateMachine):
         with (
             suppress(MemoryError),
             ThreadPoolExecutor(1) as pool,
-            self.cluster.connection.job(JOB, worker=1) as other,
+            self.cluster.connection.job(JOB, worker=1, fresh=False) as other,
         ):
             counter = self.kind(other, DIM)
             training = pool.submit(work)
@@ -385,7 +313,7 @@ class Lifecycle(RuleBasedStateMachine):
     @rule()
     def average_stale_steps(self):
         rule = downpour.optim.Adagrad(1.0)
-        with self.cluster.connection.job(JOB, worker=1) as other:
+        with self.cluster.connection.job(JOB, worker=1, fresh=False) as other:
             push_late(self.kind(self.job, DIM, rule), self.kind(other, DIM, rule))
         self.count(KEYS, 4 + 4 * 3)
         name = self.job.save()
@@ -782,40 +710,18 @@ class LifecycleWithGroup(Lifecycle):
         wait_until(lambda: all(member.counts() == expected for member in self.members))
 
 
-def items(job):
-    keys, rows = job.table("t.item_set.counts").to_numpy()
-    return keys.repeat(rows[:, 1].astype(int)).tolist()
-
-
-def seen(job):
-    [parts] = job._native.read_dense([f"model/seen{_exact.SUFFIX}"])
-    sums = _exact.decode(torch.from_numpy(parts).view(len(KEYS), -1), torch.int64)
-    return tuple((sums - SEEN_OFFSET).tolist())
-
-
-def owned(job):
-    """Returns the weight and the optimizer state of an `OwningCounter`, as the job has them."""
-    [trained] = job._native.read_dense(["model/trained"])
-    state = _packing.unpack(job._native.optimizer_state())
-    return tuple(trained.tolist()), state["trained"]["state"].get("mark")
-
-
-def scores(path):
-    return downpour.load(path).predict(pd.DataFrame({"key": KEYS})).iloc[:, 0].tolist()
-
-
 @pytest.fixture(autouse=True)
 def _convert_each_network_once(monkeypatch):
     """The exports have only two networks, whose conversions would take half of the test's time."""
     build = _graph.build
     built = {}
 
-    def build_once(model, example, predict, outputs):
+    def build_once(model, given):
         # Once a loader has given the job a schema, the example would have to be a batch.
         if not built:
-            built[False] = build(model, example, None, outputs)
-            built[True] = build(model, example, lambda key: -model.module(key), outputs)
-        return built[predict is not None]
+            built[False] = build(model, given._replace(predict=None))
+            built[True] = build(model, given._replace(predict=lambda key: -model.module(key)))
+        return built[given.predict is not None]
 
     monkeypatch.setattr(_graph, "build", build_once)
 
@@ -839,6 +745,29 @@ def test_evaluations_beside_training_keep_the_model():
         machine.start(replicas=1, compression="on", kind=Counter, disk=False)
         for is_evicted in (False, True):
             machine.evaluate_beside_training(list(KEYS[:3]), is_evicted)
+            machine.everything_agrees()
+    finally:
+        machine.teardown()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", [Counter, OwningCounter])
+def test_mistakes_of_a_program_keep_the_model(kind):
+    """The random sequences need not have these actions."""
+    machine = Lifecycle()
+    keys = list(KEYS[:3])
+    actions = [
+        lambda: machine.train_in_evaluation_mode(keys),
+        lambda: machine.fail_after_training(keys, has_loader=False),
+        machine.freeze_or_unfreeze,
+        lambda: machine.train_in_evaluation_mode(keys),
+        lambda: machine.fail_after_training(keys, has_loader=True),
+        machine.kill_servers,
+    ]
+    try:
+        machine.start(replicas=1, compression="on", kind=kind, disk=False)
+        for action in actions:
+            action()
             machine.everything_agrees()
     finally:
         machine.teardown()
