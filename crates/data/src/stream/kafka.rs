@@ -11,7 +11,7 @@ use downpour_features::{Chunk, Encoder, Error, FileSpec, Result, Schema};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use self::list_ends::ListEnds;
+use self::list_ends::{ListEnds, Tail};
 use super::blocks::{self, Records, SAMPLE_RECORDS};
 use super::librdkafka::{Client, EARLIEST, Fetched, Fetcher, LATEST};
 use super::{Blocks, Cut, CutLimits, Start, Stream, StreamOptions};
@@ -51,6 +51,9 @@ struct Cursor {
     offsets: Vec<i64>,
     /// The partition that gives the next range.
     turn: usize,
+    /// With a `group`, the partitions of which no row has been cut since the job began there.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    unread: BTreeSet<usize>,
 }
 
 /// A partition, its first offset, and the offset after its last.
@@ -73,6 +76,8 @@ struct Topic {
     policy_warning: Once,
     /// Finds the ends of lists, if the schema has a `group`.
     list_encoder: Option<Encoder>,
+    /// The end of each partition, as it was last examined for lists.
+    tails: Mutex<BTreeMap<usize, Tail>>,
 }
 
 /// What one task passes on to the next.
@@ -129,6 +134,7 @@ impl KafkaStream {
             policy_checked: Mutex::default(),
             policy_warning: Once::new(),
             list_encoder: Some(Encoder::for_stream(schema)).filter(Encoder::has_lists),
+            tails: Mutex::default(),
         };
         *topic.idle.lock() = Some(topic.consumer(&schema.spec().file)?);
         Ok(Self(Arc::new(topic)))
@@ -209,7 +215,8 @@ impl Topic {
                 *offset = found;
             }
         }
-        Ok(Cursor { topic_id, offsets, turn: 0 })
+        let unread = (0..partitions).filter(|_| self.list_encoder.is_some()).collect();
+        Ok(Cursor { topic_id, offsets, turn: 0, unread })
     }
 
     /// Returns the number of partitions. Fails if the topic is not the one that has `ranges`.
@@ -321,26 +328,18 @@ impl Stream for KafkaStream {
         let positions = Vec::from_iter(positions.map(|(partition, &next)| (partition, next, next)));
         let mut ends = topic.check_ranges(&cursor.topic_id, &positions)?;
         cursor.offsets.resize(ends.len(), 0);
-        let mut lists = topic
-            .list_encoder
-            .as_ref()
-            .map(|encoder| ListEnds::new(topic, cursor.topic_id.clone(), encoder, ends.clone()));
+        let latest = ends.clone();
         if let Some(end) = end {
             ends = from_text::<Cursor>(&topic.path, end)?.offsets;
             cursor.offsets.resize(ends.len().max(cursor.offsets.len()), 0);
         }
-        let extend = |partition, end| match &mut lists {
-            Some(lists) => lists.find(partition, end),
-            None => Ok(end),
+        let cut = match &topic.list_encoder {
+            None => plan(&mut cursor, &ends, limits, |_, end| Ok(end))?,
+            Some(encoder) => {
+                let lists = ListEnds::new(topic, cursor.topic_id.clone(), encoder, end.is_none());
+                lists.cut(&mut cursor, &ends, &latest, limits)?
+            }
         };
-        let starts = cursor.offsets.clone();
-        let cut = plan(&mut cursor, &ends, limits, extend)?;
-        if let Some(lists) = &lists {
-            let ranges = starts.iter().zip(&cursor.offsets).enumerate();
-            let ranges = ranges.map(|(partition, (&start, &next))| (partition, start, next));
-            let continued = ranges.filter(|&(_, start, next)| 0 < start && start < next);
-            lists.warn_if_divided(&Vec::from_iter(continued));
-        }
         if cut.tasks.is_empty()
             && let Some(consumer) = &mut *topic.idle.lock()
         {
