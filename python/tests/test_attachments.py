@@ -129,7 +129,8 @@ def test_fit_on_a_stream_stores_the_network_for_a_follower(tmp_path):
     numbers = itertools.count()
 
     def release(model, batch_size=8):
-        frame.to_parquet(events / f"{next(numbers)}.parquet")
+        number = next(numbers)
+        frame.sample(frac=1, random_state=number).to_parquet(events / f"{number}.parquet")
         cluster.leave()
         job = cluster.job(location)
         stream = downpour.Stream(events, follow=False)
@@ -176,7 +177,7 @@ def test_a_failed_conversion_removes_the_earlier_network(job, tmp_path, caplog):
     events.mkdir()
     frame = pd.DataFrame({"key": KEYS, "click": 1})
     for number, model in enumerate([Ranker(1.0), Unconvertible(1.0)]):
-        frame.to_parquet(events / f"{number}.parquet")
+        frame.sample(frac=1, random_state=number).to_parquet(events / f"{number}.parquet")
         job.fit(model, downpour.Stream(events, follow=False), SCHEMA)
         assert caplog.text.count("the job has no network") == number
     job.save(saved := tmp_path / "saved")

@@ -329,7 +329,10 @@ class Lifecycle(RuleBasedStateMachine):
         """Adds a file to the stream, and returns the stream."""
         folder = self.root / "stream"
         folder.mkdir(exist_ok=True)
-        pd.DataFrame({"key": keys * 3}).to_parquet(folder / f"{len(self.arrived)}.parquet")
+        number = len(self.arrived)
+        # In the order of an earlier file, the rows would be refused as a copy.
+        rows = pd.DataFrame({"key": keys * 3}).sample(frac=1, random_state=number)
+        rows.to_parquet(folder / f"{number}.parquet")
         self.arrived.append(keys * 3)
         return downpour.Stream(folder, follow=False, **options)
 

@@ -148,6 +148,21 @@ impl Storage {
         Ok(Handle::Local(Arc::new(file), object.size))
     }
 
+    /// Returns the CRC-32 of these ranges of a file, which may reach beyond its end.
+    pub(crate) fn checksum(
+        &self,
+        object: &Object,
+        ranges: impl Iterator<Item = Range<u64>>,
+    ) -> Result<u32> {
+        let handle = self.open(object)?;
+        let mut sum = crc32fast::Hasher::new();
+        for Range { start, end } in ranges {
+            let bytes = handle.read(start..end.min(object.size));
+            sum.update(&bytes.map_err(|error| Error::file(&object.path, error))?);
+        }
+        Ok(sum.finalize())
+    }
+
     /// Opens the file at `path` without a listing.
     pub(crate) fn open_path(&self, path: &str) -> Result<Handle> {
         match self.find(path)? {

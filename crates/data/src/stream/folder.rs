@@ -13,6 +13,7 @@ use downpour_core::setting::Setting;
 use downpour_features::{Error, Format, Result, Schema, filter};
 use downpour_store::BucketPath;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::pieces::{FileReader, Packer, Piece, SAMPLE_FILES};
 use super::sketch::{self, FileId, Origin, Sketch};
@@ -46,11 +47,19 @@ struct Cursor {
     sketches: Vec<Sketch>,
 }
 
+/// The files, the rest, the sketches and their checksums of a [`Cursor`], as a JSON array.
+#[derive(Serialize, Deserialize)]
+struct Stored(String, Option<Piece>, String, #[serde(default)] String);
+
 impl Cursor {
     fn parse(path: &str, text: &str) -> Result<Self> {
-        let (done, rest, sketches): (String, _, String) = from_text(path, text)?;
+        let Stored(done, rest, sketches, checksums) = from_text(path, text)?;
         let decode = |text| BASE64_STANDARD.decode(text).map_err(|error| Error::file(path, error));
-        let sketches = decode(sketches)?.chunks(Sketch::BYTES).filter_map(Sketch::parse).collect();
+        let mut sketches =
+            Vec::from_iter(decode(sketches)?.chunks(Sketch::BYTES).filter_map(Sketch::parse));
+        for (sketch, checksum) in sketches.iter_mut().zip(decode(checksums)?.as_chunks().0) {
+            sketch.checksum = u32::from_le_bytes(*checksum);
+        }
         let bytes = decode(done)?;
         let mut done = BTreeMap::new();
         for entry in bytes.chunks(size_of::<(FileId, Stamp)>()) {
@@ -61,16 +70,22 @@ impl Cursor {
 
     fn text(&self) -> String {
         let bytes = self.done.iter().flat_map(|(id, stamp)| id.iter().chain(stamp)).copied();
-        let sketches = self.sketches.iter().skip(self.excess_sketches()).flat_map(Sketch::bytes);
-        let sketches = BASE64_STANDARD.encode(Vec::from_iter(sketches));
-        to_text(&(BASE64_STANDARD.encode(Vec::from_iter(bytes)), &self.rest, sketches))
+        let sketches = self.sketches.iter().skip(self.excess_sketches());
+        let checksums = sketches.clone().flat_map(|sketch| sketch.checksum.to_le_bytes());
+        let [done, sketches, checksums] = [
+            Vec::from_iter(bytes),
+            sketches.flat_map(Sketch::bytes).collect(),
+            checksums.collect(),
+        ]
+        .map(|bytes| BASE64_STANDARD.encode(bytes));
+        to_text(&Stored(done, self.rest.clone(), sketches, checksums))
     }
 
     /// Returns the number of sketches by which the cursor exceeds its room.
     fn excess_sketches(&self) -> usize {
         let files = self.done.len() * size_of::<(FileId, Stamp)>();
-        let bytes = files + self.sketches.len() * Sketch::BYTES;
-        bytes.saturating_sub(CURSOR_BYTES_MAX).div_ceil(Sketch::BYTES)
+        let each = Sketch::BYTES + size_of::<u32>();
+        (files + self.sketches.len() * each).saturating_sub(CURSOR_BYTES_MAX).div_ceil(each)
     }
 }
 
@@ -281,15 +296,6 @@ impl FolderStream {
             Some(_) if self.options.skip_rewrites => {
                 self.warn_once(format!("{path} repeats rows of earlier files, and is skipped"));
             }
-            // In a bucket, a copy is also the first half of a rename.
-            Some(Origin::Copy) if BucketPath::split(path).is_none() => {
-                let setting = Setting::SkipRewrites;
-                self.warn_once(format!(
-                    "{path} looks like a copy of a trained file, and is trained too; use {setting} \
-                     to skip such files"
-                ));
-                is_done = packer.add(self.name_of(found), found, &mut cursor.rest)?;
-            }
             Some(_) => {
                 let reason = format!(
                     "the file repeats rows of earlier files, as a copy or a compaction does, so \
@@ -302,6 +308,27 @@ impl FolderStream {
         }
         cursor.sketches.extend(sketch.filter(|_| is_done || cursor.rest.is_some()));
         Ok(is_done)
+    }
+
+    /// Fails if a file that has kept its size, but not its time, may have other rows.
+    fn check_touched(&self, file: &File, cursor: &Cursor, limits: CutLimits) -> Result<()> {
+        let path = &file.found.object.path;
+        if let Some(old) = cursor.sketches.iter().rfind(|sketch| sketch.id == file.id)
+            && sketch::is_unchanged(&self.reader, &file.found, limits, old)?
+        {
+            return Ok(());
+        }
+        if self.options.skip_rewrites {
+            self.warn_once(format!("{path} was written again, and is skipped"));
+            return Ok(());
+        }
+        let reason = format!(
+            "the file was written again after the stream had passed it, so new rows cannot be told \
+             from trained ones; move it out of the folder and add its new rows as a new file, or \
+             use {} to skip such files",
+            Setting::SkipRewrites
+        );
+        Err(Error::file(path, reason))
     }
 
     /// Forgets deleted files if the cursor is full. Until then, they can safely be put back.
@@ -355,10 +382,10 @@ impl FolderStream {
                          name that starts with a dot, and rename the file when it is complete";
                     return Err(Error::file(path, reason));
                 }
-                Some(stamp) if *stamp != file.stamp => self.warn_once(format!(
-                    "{path} was written again with the same size, and is not trained again; if it \
-                     has new rows, rename it"
-                )),
+                Some(stamp) if *stamp != file.stamp => {
+                    self.check_touched(file, &cursor, limits)?;
+                    cursor.done.insert(file.id, file.stamp);
+                }
                 Some(_) => {}
                 None if begun.take_if(|name| *name == self.name_of(&file.found)).is_some() => {
                     waiting.insert(0, file);

@@ -8,6 +8,7 @@ use std::collections::HashSet;
 
 use downpour_core::hash::{FNV_OFFSET, mix64};
 use downpour_features::{Encoded, Result};
+use downpour_store::BucketPath;
 
 use super::pieces::FileReader;
 use super::{CutLimits, unix_ms};
@@ -31,16 +32,25 @@ pub(super) struct Sketch {
     head: [u8; 6],
     first_row: u32,
     rows: u32,
+    /// The [`checksum`] of the file, or 0 if it is unknown.
+    pub(super) checksum: u32,
 }
 
 impl Sketch {
+    /// The stored size without the checksum, which the cursor keeps in a list of its own.
     pub(super) const BYTES: usize = 20;
 
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let (&id, bytes) = bytes.split_first_chunk()?;
         let (&head, bytes) = bytes.split_first_chunk()?;
         let first_row = u32::from_le_bytes(*bytes.first_chunk()?);
-        Some(Self { id, head, first_row, rows: u32::from_le_bytes(*bytes.last_chunk()?) })
+        Some(Self {
+            id,
+            head,
+            first_row,
+            rows: u32::from_le_bytes(*bytes.last_chunk()?),
+            checksum: 0,
+        })
     }
 
     pub(super) fn bytes(&self) -> Vec<u8> {
@@ -51,8 +61,6 @@ impl Sketch {
 /// Where the rows of a file come from.
 pub(super) enum Origin {
     New,
-    /// The file starts like one that is still in the folder, and has no more rows.
-    Copy,
     /// The file has the first rows and the row count of this one, which has left the folder.
     Replaces(FileId),
     /// The file has rows of earlier files, and perhaps new ones too.
@@ -76,7 +84,13 @@ pub(super) fn examine(
         hashes.extend(row_hashes(&block?.rows));
     }
     let Some(&first_row) = hashes.first() else { return Ok(None) };
-    let mut sketch = Sketch { id, head: [0; 6], first_row, rows: rows as u32 };
+    let mut sketch = Sketch {
+        id,
+        head: [0; 6],
+        first_row,
+        rows: rows as u32,
+        checksum: checksum(reader, found)?,
+    };
     let modified_ms = found.object.modified.map_or(0, unix_ms);
     let mut distinct = HashSet::new();
     let mut prefixes = foldhash::HashSet::default();
@@ -94,10 +108,8 @@ pub(super) fn examine(
     if let Some(old) = gone.clone().find(|old| (old.head, old.rows) == (sketch.head, sketch.rows)) {
         return Ok(Some((sketch, Origin::Replaces(old.id))));
     }
-    let mut similar = known.iter().filter(|old| prefixes.contains(&old.head)).peekable();
-    if similar.peek().is_some() {
-        let is_copy = similar.any(|old| old.rows >= sketch.rows && present.contains(&old.id));
-        return Ok(Some((sketch, if is_copy { Origin::Copy } else { Origin::Rewrite })));
+    if known.iter().any(|old| prefixes.contains(&old.head)) {
+        return Ok(Some((sketch, Origin::Rewrite)));
     }
 
     // A compactor may also reorder rows. Only a matching row count is worth a scan of the file.
@@ -124,6 +136,34 @@ pub(super) fn examine(
     let chance = (1.0 - single as f64 / all.len() as f64).powi(sought.len() as i32);
     let is_rewrite = has_all && chance <= CHANCE_MAX;
     Ok(Some((sketch, if is_rewrite { Origin::Rewrite } else { Origin::New })))
+}
+
+/// Returns true if a file that has been touched is known to be the one that `old` describes.
+pub(super) fn is_unchanged(
+    reader: &FileReader,
+    found: &Found,
+    limits: CutLimits,
+    old: &Sketch,
+) -> Result<bool> {
+    if old.checksum != 0 {
+        return Ok(checksum(reader, found)? == old.checksum);
+    }
+    // An entity tag changes with the contents. A local file without a checksum has only its rows.
+    if BucketPath::split(&found.object.path).is_some() {
+        return Ok(false);
+    }
+    let now = examine(reader, (old.id, found), limits, &[], &HashSet::new())?;
+    Ok(now.is_some_and(|(now, _)| (now.first_row, now.rows) == (old.first_row, old.rows)))
+}
+
+/// Returns a checksum of all bytes of a local file, and 0 for one in a bucket.
+fn checksum(reader: &FileReader, Found { object, .. }: &Found) -> Result<u32> {
+    const BLOCK_BYTES: u64 = 1 << 20;
+    if BucketPath::split(&object.path).is_some() {
+        return Ok(0);
+    }
+    let starts = (0..object.size).step_by(BLOCK_BYTES as usize);
+    Ok(reader.storage.checksum(object, starts.map(|start| start..start + BLOCK_BYTES))?.max(1))
 }
 
 fn row_hashes(encoded: &Encoded) -> Vec<u32> {

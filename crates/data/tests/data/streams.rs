@@ -234,7 +234,7 @@ fn exactly_the_lines_that_cannot_be_parsed_are_skipped() {
 }
 
 #[test]
-fn a_renamed_file_is_not_read_again_but_a_copy_is() {
+fn a_renamed_file_is_not_read_again_and_a_copy_is_an_error() {
     let dir = TestDir::new();
     let mut job = Job::new(&dir.name("**"));
     write(&dir, "a/small.csv", csv(0..1), 1);
@@ -246,7 +246,22 @@ fn a_renamed_file_is_not_read_again_but_a_copy_is() {
         assert_eq!(job.run().unwrap(), [id]);
     }
     write(&dir, "c/copy.parquet", parquet(1..5000), 1);
-    assert_eq!(job.run().unwrap(), ids(1..5000));
+    assert_fails(job.run(), "copy.parquet: the file repeats rows");
+}
+
+#[test]
+fn a_file_may_be_touched_but_not_rewritten_at_its_size() {
+    let dir = TestDir::new();
+    let mut job = Job::new(&dir.name(""));
+    write(&dir, "a.csv", csv(0..9000), 9);
+    assert_eq!(job.run().unwrap(), ids(0..9000));
+    write(&dir, "a.csv", csv(0..9000), 8);
+    assert!(job.run().unwrap().is_empty());
+    write(&dir, "a.csv", csv(0..9000).replace("\n4500,1", "\n4500,0"), 7);
+    assert_fails(job.run(), "a.csv: the file was written again");
+    let options = StreamOptions { skip_rewrites: true, ..StreamOptions::default() };
+    job.workers = Job::with(&dir.name(""), clicks(), &options).workers;
+    assert!(job.run().unwrap().is_empty());
 }
 
 #[test]
@@ -317,8 +332,8 @@ fn a_full_cursor_forgets_only_deleted_files() {
     assert_fails(job.run(), "keep track of only 18000");
     fs::remove_dir_all(dir.path("p=0")).unwrap();
     assert_eq!(job.run().unwrap(), ids(18_000..19_100));
-    // In Base64, 1,200 files take 10 bytes each, and the 1,100 that were read take 20 more.
-    assert_eq!(job.cursor.len() / 100, (1200 * 10 + 1100 * 20) * 4 / 3 / 100);
+    // In Base64, 1,200 files take 10 bytes each, and the 1,100 that were read take 24 more.
+    assert_eq!(job.cursor.len() / 100, (1200 * 10 + 1100 * 24) * 4 / 3 / 100);
 }
 
 /// Commits a file with these IDs to a Delta table. It replaces the file of version `removed`.
