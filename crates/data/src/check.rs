@@ -255,6 +255,13 @@ impl DataCheck {
         let tally = self.tally();
         let findings = self.findings(&tally);
         let mut problems = findings.unmatched_positives();
+        if findings.has_misspelled_positive() {
+            let reason = format!(
+                "{}. List each spelling in `positive`, or list the others in `negative`",
+                problems.join(". ")
+            );
+            return Err(Error::NoData { path: self.name.clone(), reason });
+        }
         if self.options.trains {
             problems.extend(tally.inputs.warnings(&self.schema));
         }

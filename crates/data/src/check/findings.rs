@@ -177,6 +177,12 @@ impl<'a> Findings<'a> {
         self.unmatched().next().is_some()
     }
 
+    /// Returns true if training must fail, because rows that seem to be positive would be negative.
+    pub(super) fn has_misspelled_positive(&self) -> bool {
+        !self.options.allow_unlearnable
+            && self.unmatched().any(|(_, seen, value)| negative_spelling(seen, value).is_some())
+    }
+
     /// Describes the `positive` values that occur in no row, or in another spelling.
     pub(super) fn unmatched_positives(&self) -> Vec<String> {
         let described = self.unmatched().filter_map(|(label, seen, value)| {

@@ -79,10 +79,15 @@ fn printed_lists_are_an_error() {
 }
 
 #[test]
-fn other_spellings_of_a_positive_are_warnings() {
+fn another_spelling_of_a_positive_is_an_error() {
     let data = Data::new("csv", ["y,a\nyes,1\nno,2\nYes,3\n"]);
     let schema = "key = [{column = 'a'}]\nlabel = [{column = 'y', positive = ['yes']}]";
-    assert_contains(&data.warnings(schema, FIT), &["does not match \"Yes\""]);
+    assert_contains(&data.error(schema, FIT), &["does not match \"Yes\""]);
+    assert_eq!(data.warnings(&schema.replace("['yes']", "['yes', 'Yes']"), FIT), "");
+    assert_eq!(
+        data.warnings(&schema.replace("['yes']", "['yes'], negative = ['no', 'Yes']"), FIT),
+        ""
+    );
 }
 
 const PLAIN: &str = "key = [{column = 'a'}]\nlabel = [{column = 'y'}]";
