@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use downpour_core::id::SessionId;
 use downpour_core::model::spec::check_range;
 use downpour_core::protocol::task_queue::{
-    Advance, AttemptReport, Attempts, FailedRecords, LEASED_MAX, OUTSTANDING_MAX, Plan,
+    Advance, AttemptReport, Attempts, EPOCHS_MAX, FailedRecords, LEASED_MAX, OUTSTANDING_MAX, Plan,
     REPORTED_SUSPECTS_MAX, SKIPPED_FROM, SUSPECTS_MAX, ShuffleShape, Suspect, TaskProgress,
     TaskQueue, TaskQueueParts, Totals, UNPUSHED_MAX, UnpushedTask, WorkerLeases, task_number,
 };
@@ -57,6 +57,7 @@ impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
         check_range("done", request.done.len() as u64, 0, LEASED_MAX.into())?;
         check_range("returned", request.returned.len() as u64, 0, LEASED_MAX.into())?;
         check_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)?;
+        check_range("epochs", request.epochs, 0, EPOCHS_MAX)?;
         let progress = |task: v1::TaskProgress| {
             let v1::TaskProgress { position, clock, rows } = task;
             TaskProgress { position, clock, rows }
@@ -69,6 +70,7 @@ impl TryFrom<v1::AdvanceTaskQueueRequest> for Advance {
             started: request.started,
             ahead: request.ahead,
             step_us: request.step_us,
+            epochs: request.epochs,
             waiting: request.waiting,
             leave: request.leave,
             unfinished: request.unfinished.map(progress),
@@ -230,6 +232,7 @@ impl From<&TaskQueue> for v1::TaskQueueRecord {
             session: session.0,
             sequence: holder.turn,
             step_us: holder.step_us,
+            epochs: holder.epochs,
             started: ranges(&holder.started),
             ahead: ranges(&holder.ahead),
             done: holder.done,
@@ -284,6 +287,7 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
                 validates,
                 unpushed,
                 trying,
+                epochs,
             } = holder;
             check_range("holders.done", done, 0, u64::MAX / 2)?;
             let started = positions("started", started)?;
@@ -291,8 +295,17 @@ impl TryFrom<v1::TaskQueueRecord> for TaskQueue {
             let validates = validates.map(Into::into);
             let unpushed = unpushed_tasks(unpushed)?;
             let trying = checked_suspects(trying, REPORTED_SUSPECTS_MAX)?;
-            let holder =
-                WorkerLeases { turn, step_us, started, ahead, done, validates, unpushed, trying };
+            let holder = WorkerLeases {
+                turn,
+                step_us,
+                started,
+                ahead,
+                done,
+                validates,
+                unpushed,
+                trying,
+                epochs,
+            };
             if holders.insert(SessionId(session), holder).is_some() {
                 return Err(Invalid::new("holders", format!("lists session {session} twice")));
             }

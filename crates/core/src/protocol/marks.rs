@@ -13,7 +13,7 @@ use crate::sim_bugs::{Bug, planted};
 pub const RUNS_MAX: usize = 64;
 /// How many of those may be earlier runs on streams, with tasks that the job can return to.
 pub const UNFINISHED_RUNS_MAX: usize = RUNS_MAX / 4;
-/// Maximum number of marks of a run. They pile up only while an old task stays unfinished.
+/// Maximum number of marks of a run. The task queue [stays within it](super::task_queue::LEAD_MAX).
 pub const MARKS_MAX: usize = 16_384;
 /// Maximum number of marks when a run begins. A checkpoint may span the start of the next few.
 const EARLIER_MARKS_MAX: usize = 3 * MARKS_MAX;
@@ -105,14 +105,6 @@ impl Marks {
     pub fn applied_rows(&self, run: u64, task: u64) -> Option<u64> {
         let marks = self.of_run(run)?;
         if task < marks.floor { Some(u64::MAX) } else { marks.rows.get(&task).copied() }
-    }
-
-    /// Returns true if `task` has no mark, and may have lost one to [`MARKS_MAX`].
-    #[must_use]
-    pub fn may_have_forgotten(&self, run: u64, task: u64) -> bool {
-        let Some(marks) = self.of_run(run) else { return false };
-        // The half of the marks that follows a dropped one never shrinks.
-        self.applied_rows(run, task).is_none() && marks.rows.range(task..).count() >= MARKS_MAX / 2
     }
 
     /// Returns the marks of a run, if any of its steps has been applied.
@@ -277,8 +269,5 @@ mod tests {
         (1..=last).for_each(|task| marks.record(&step(99, task, 1)));
         assert_eq!((marks.0.len(), marks.0[RUNS_MAX - 1].rows.len()), (RUNS_MAX, MARKS_MAX));
         assert!(marks.contains(&step(99, 0, 1)) && marks.contains(&step(99, last, 1)));
-        let dropped = (0..=last).filter(|&task| !marks.contains(&step(99, task, 1)));
-        assert_eq!(dropped.filter(|&task| marks.may_have_forgotten(99, task)).count(), 11);
-        assert!(!marks.may_have_forgotten(99, 0) && !marks.may_have_forgotten(99, last + 1));
     }
 }

@@ -18,6 +18,7 @@
 
 mod attempts;
 mod hand_over;
+mod limits;
 mod position;
 mod runs;
 mod stream;
@@ -37,6 +38,7 @@ pub use attempts::{
     SUSPECTS_MAX, Suspect, divide_batch,
 };
 pub use hand_over::{OFFSETS_MAX, UNPUSHED_MAX, UnpushedTask};
+pub use limits::LEAD_MAX;
 pub use position::{SKIPPED_RANGES_MAX, StreamChange, StreamPosition};
 pub use runs::{RUNS_MAX, RunKey, Runs, Visit, order_id};
 pub use stream::{
@@ -116,6 +118,8 @@ pub struct WorkerLeases {
     pub unpushed: Vec<UnpushedTask>,
     /// See [`AttemptReport::trying`].
     pub trying: Vec<Suspect>,
+    /// See [`Advance::epochs`]. It is 0 between two loops.
+    pub epochs: u64,
 }
 
 impl WorkerLeases {
@@ -222,6 +226,9 @@ pub struct Advance {
     pub stream: StreamRequest,
     /// The rows on which the worker has failed, or may fail.
     pub attempts: AttemptReport,
+    /// The total number of epochs that the worker's loop asks for. With 0, the request neither
+    /// changes the plan's number nor obeys [`LEAD_MAX`].
+    pub epochs: u64,
 }
 
 /// How far a task has been trained.
@@ -367,6 +374,11 @@ impl TaskQueue {
     }
 
     fn raise_floor(&mut self) {
+        self.floor = self.floor.max(self.oldest_unfinished());
+    }
+
+    /// Returns the number of the first task that is not done, or is unpushed.
+    fn oldest_unfinished(&self) -> u64 {
         let number = |epoch, position| task_number(self.plan.tasks, epoch, position);
         let unfinished = self.workers.values().flat_map(|leases| [&leases.started, &leases.ahead]);
         // The tasks of earlier epochs sort last.
@@ -375,9 +387,8 @@ impl TaskQueue {
         });
         let unpushed = self.workers.values().flat_map(|leases| &leases.unpushed);
         let unpushed = unpushed.map(|task| number(task.epoch, task.position));
-        let unleased = number(self.epoch, 0) + u64::from(self.next);
         let numbers = oldest.map(|&position| number(self.epoch, position)).chain(unpushed);
-        self.floor = self.floor.max(numbers.fold(unleased, u64::min));
+        numbers.fold(self.first_unleased(), u64::min)
     }
 
     /// Returns the number of tasks in an epoch, or those that have been cut from a stream.
@@ -505,6 +516,8 @@ impl TaskQueue {
         if !self.workers.update(session, |leases| request.turn > leases.turn) {
             return;
         }
+        let epochs = self.epochs_of(request);
+        self.extend(epochs);
         self.cut(&request.stream);
         self.record_attempts(session, request);
         let started = self.started_limit(session, request);
@@ -513,6 +526,7 @@ impl TaskQueue {
             (leases.turn, leases.step_us) = (request.turn, request.step_us);
             leases.validates = request.validation.schedule.filter(|_| !request.leave);
             leases.unpushed.clone_from(&request.unpushed);
+            leases.epochs = epochs;
             // A report for an earlier epoch is a duplicate, because an epoch ends only when all its
             // tasks are done.
             if request.epoch == self.epoch {
@@ -547,6 +561,7 @@ impl TaskQueue {
             if self.stream.is_none() {
                 self.next = 0;
             }
+            self.drop_unwanted_epochs(request);
             self.finished_by = self.is_exhausted().then_some(session);
             self.hold_after_epoch();
         }
@@ -571,8 +586,9 @@ impl TaskQueue {
         let may_steal = request.waiting || started.is_empty();
         let can_start = !ahead.is_empty() || (may_steal && self.workers.ahead() > 0);
         let started_limit = self.started_limit(session, request);
-        let leases_more = (wants(started, started_limit) && (self.can_take() || can_start))
-            || (wants(ahead, request.ahead) && self.can_take());
+        let can_take = self.can_take(self.lease_end(session, request));
+        let leases_more = (wants(started, started_limit) && (can_take || can_start))
+            || (wants(ahead, request.ahead) && can_take);
         let progresses = leases_more || self.is_epoch_done();
         // Leaving counts even without tasks: it must prevent the session's delayed requests from
         // leasing any.
@@ -583,6 +599,7 @@ impl TaskQueue {
                 || self.acceptable(&request.stream).is_some()
                 || (progresses && !self.is_exhausted())
                 || request.unpushed != leases.unpushed
+                || self.epochs_of(request) != leases.epochs
                 || request.attempts.trying != leases.trying
                 || !request.attempts.failed.is_empty()
                 || request.attempts.acquitted.is_some()
@@ -602,11 +619,12 @@ impl TaskQueue {
     }
 
     fn grant(&mut self, session: SessionId, started: u32, request: &Advance) {
+        let end = self.lease_end(session, request);
         let mut may_steal = request.waiting || self.count(session, |leases| &leases.started) == 0;
         while self.count(session, |leases| &leases.started) < started {
             if self.count(session, |leases| &leases.ahead) == 0 {
-                if self.can_take() {
-                    self.lease_stripe(session);
+                if self.can_take(end) {
+                    self.lease_stripe(session, end);
                 } else if may_steal {
                     self.steal(session);
                 }
@@ -617,8 +635,8 @@ impl TaskQueue {
             may_steal = false;
         }
         let ahead = request.ahead.min(LEASED_MAX);
-        while self.count(session, |leases| &leases.ahead) < ahead && self.can_take() {
-            self.lease_stripe(session);
+        while self.count(session, |leases| &leases.ahead) < ahead && self.can_take(end) {
+            self.lease_stripe(session, end);
         }
     }
 
@@ -626,12 +644,13 @@ impl TaskQueue {
         self.workers.get(session).map_or(0, |leases| of(leases).len() as u32)
     }
 
-    /// Returns true if a pending task may be leased.
-    fn can_take(&self) -> bool {
+    /// Returns true if a pending task may be leased. A new one must have a number below `end`.
+    fn can_take(&self, end: u64) -> bool {
         let leased = self.workers.leased();
         // An unpushed task keeps its place, because it is reopened if its worker fails.
         let has_room = leased == 0 || leased + self.workers.unpushed() < OUTSTANDING_MAX;
-        !self.returned.is_empty() || (self.next < self.tasks() && has_room)
+        !self.returned.is_empty()
+            || (self.next < self.tasks() && has_room && self.first_unleased() < end)
     }
 
     fn first_pending(&self) -> u32 {
@@ -639,9 +658,9 @@ impl TaskQueue {
     }
 
     /// Leases the pending tasks of the first stripe that has any.
-    fn lease_stripe(&mut self, session: SessionId) {
+    fn lease_stripe(&mut self, session: SessionId, end: u64) {
         let stripe = self.plan.stripe(self.first_pending());
-        while self.can_take() && self.plan.stripe(self.first_pending()) == stripe {
+        while self.can_take(end) && self.plan.stripe(self.first_pending()) == stripe {
             let position = self.first_pending();
             if !self.returned.remove(&position) {
                 self.next += 1;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use downpour_client::{Error as ClientError, Session};
-use downpour_core::protocol::marks::{MARKS_MAX, Marks, RunMarks, TaskStep};
+use downpour_core::protocol::marks::{Marks, RunMarks, TaskStep};
 use downpour_core::protocol::task_queue::{Plan, task_number};
 use downpour_proto::v1;
 use tokio::time::sleep;
@@ -68,14 +68,6 @@ impl KnownMarks {
                 }
             })??;
             self.run = Some(run);
-        }
-        if self.by_shard.iter().any(|marks| marks.may_have_forgotten(run, number)) {
-            tracing::warn!(
-                "task {number} was unfinished while more than {} later tasks trained, so the \
-                 servers may have forgotten its progress, and its first batches may train twice; \
-                 restart workers that hang",
-                MARKS_MAX / 2
-            );
         }
         let whole = self.by_shard.iter().map(|marks| marks.applied_rows(run, number));
         let everywhere = whole.clone().min().flatten();

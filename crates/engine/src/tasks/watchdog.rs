@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use downpour_client::Session;
+use downpour_core::protocol::task_queue::LEAD_MAX;
 use downpour_proto::v1;
 use tokio::time::{Instant, sleep};
 
@@ -51,8 +52,10 @@ impl Watchdog {
 
     pub(super) fn apply_response(&mut self, view: &v1::TaskQueueView) {
         let is_held = view.validation.as_ref().is_some_and(v1::Validation::is_held);
-        self.is_awaited =
-            view.workers > 1 && (view.stream.is_some() || view.pending == 0 || is_held);
+        let tasks = view.plan.as_ref().map_or(0, |plan| u64::from(plan.tasks));
+        let unleased = view.epoch * tasks + u64::from(view.done) + u64::from(view.leased);
+        let has_none = view.pending == 0 || unleased >= view.floor + LEAD_MAX;
+        self.is_awaited = view.workers > 1 && (view.stream.is_some() || has_none || is_held);
     }
 
     pub(super) fn outcome(&self) -> Result<()> {

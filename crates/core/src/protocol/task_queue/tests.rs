@@ -685,3 +685,41 @@ fn only_marks_of_unfinished_tasks_must_agree() {
         assert!(queue.is_applied_unevenly(&[ahead, Marks::default()]), "a part of a hybrid step");
     }
 }
+
+#[test]
+fn run_ends_with_the_most_epochs_that_a_worker_asks_for() {
+    for (other, expected) in [(1, 2), (3, 3)] {
+        let mut task_queue = TaskQueue::new(plan(1, 10), 1);
+        advance(&mut task_queue, 2, Advance { epochs: other, ..wants(0, 0) });
+        while !task_queue.is_finished() {
+            advance(&mut task_queue, 1, Advance { epochs: 2, ..wants(1, 0) });
+            advance(&mut task_queue, 1, Advance { epochs: 2, done: done([0]), ..wants(0, 0) });
+        }
+        assert_eq!((task_queue.epoch(), task_queue.plan().epochs), (expected, expected));
+        assert_eq!(task_queue.finished_by(), Some(session(1)));
+        // A worker that had joined, but had not asked yet, gets its epochs too.
+        advance(&mut task_queue, 3, Advance { epochs: 4, ..wants(0, 0) });
+        assert!(!task_queue.is_finished());
+    }
+}
+
+#[test]
+fn leases_wait_for_a_task_that_is_far_behind() {
+    let mut task_queue = TaskQueue::new(plan(2 * LEAD_MAX as u32, 1), 1);
+    let wants = |started| Advance { epochs: 1, ..wants(started, 0) };
+    advance(&mut task_queue, 1, wants(1));
+    let mut started = advance(&mut task_queue, 2, wants(1000)).started;
+    while !started.is_empty() {
+        started =
+            advance(&mut task_queue, 2, Advance { done: done(started), ..wants(1000) }).started;
+    }
+    assert_eq!(u64::from(task_queue.done()), LEAD_MAX - 1);
+
+    // Its worker needs another batch to push it.
+    let unpushed = vec![UnpushedTask { epoch: 0, position: 0, offset: 0, rows: 10 }];
+    let held = advance(&mut task_queue, 1, Advance { done: done([0]), unpushed, ..wants(1) });
+    assert_eq!(held.started.len(), 1);
+    assert!(!task_queue.would_change(session(2), &next(&task_queue, 2, wants(1))));
+    advance(&mut task_queue, 1, wants(1));
+    assert_eq!(advance(&mut task_queue, 2, wants(1)).started.len(), 1);
+}
