@@ -197,7 +197,7 @@ impl LoopEnd {
         let summary = steps.validation_summary();
         Self {
             is_already_done: start.done,
-            epochs: start.epochs,
+            epochs: start.epoch,
             has_finished_the_job: steps.finished_the_job(),
             has_stopped_early: summary.stopped_early,
             has_best_model: steps.ends_on_best_model(),

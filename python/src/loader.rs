@@ -104,7 +104,7 @@ impl Running {
         }
         state.expect_loader();
         let seed = train_options.shuffle.then_some(train_options.seed);
-        if shared.passes.lock().skip_unchanged(&paths, seed)? {
+        if shared.passes.lock().skip_unchanged(job, &paths, seed)? {
             return Ok(Self::Skipped);
         }
         let mut builder = job

@@ -4,9 +4,11 @@ import itertools
 import json
 import os
 import re
+import shutil
 import subprocess
 import time
 import urllib.request
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -342,6 +344,27 @@ def doomed(loader: downpour.Loader) -> Iterator[Iterator[downpour.Batch]]:
     yield batches
     with suppress(downpour.errors.DownpourError):
         batches.close()
+
+
+def save_unevenly(cluster: Cluster, location: Path, step: Callable[[], object]) -> None:
+    """Saves shard 0 before a step and the others after it, as a checkpoint without a barrier may."""
+
+    def save() -> Path:
+        cluster.psctl("checkpoint", "create", JOB)
+        return max((location / JOB).glob("*/manifest.json")).parent
+
+    earlier = save()
+    step()
+    later = save()
+    old, new = (
+        json.loads((own / "manifest.json").read_text())["manifest"] for own in (earlier, later)
+    )
+    new["files"][0] = old["files"][0]
+    shutil.copy(min(earlier.glob("shard-*")), later)
+    text = json.dumps(new).encode()
+    (later / "manifest.json").write_bytes(
+        b'{"crc32":"%08x","manifest":%s}' % (zlib.crc32(text), text)
+    )
 
 
 def counts(job: downpour.Job, keys: Any = KEYS) -> list[float]:

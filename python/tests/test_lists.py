@@ -238,39 +238,54 @@ def test_the_tasks_of_a_topic_end_between_lists(job, counter, broker):
     assert sorted(read(job, stream)) == lists_of(log)
 
 
-@pytest.mark.full
-def test_a_list_that_a_producer_interrupts_gets_a_warning(job, counter, broker, caplog):
-    log = pd.DataFrame({"request": np.arange(60) // 10, "key": np.arange(1, 61), "click": 0})
+def topic_of_lists(broker, **options):
+    """Returns a stream, and a function that writes a row to it for each of some requests."""
     name = uuid.uuid4().hex
-    stream = downpour.Stream(broker.create_topic(name, 1), follow=False)
+    stream = downpour.Stream(broker.create_topic(name, 1), **options)
     producer = broker.producer({})
-    for part, warnings in [(log[:20], 0), (log[20:35], 0), (log[35:], 1)]:
-        for row in part.to_dict("records"):
-            producer.produce(name, json.dumps(row))
-        assert producer.flush(120) == 0
-        assert sorted(read(job, stream)) == lists_of(part)
-        assert caplog.text.count("the rest of a list is trained without") == warnings
+    keys = itertools.count(1)
 
-
-@pytest.mark.full
-def test_filtered_messages_do_not_hide_an_interrupted_list(job, counter, broker, caplog):
-    name = uuid.uuid4().hex
-    stream = downpour.Stream(broker.create_topic(name, 1), follow=False)
-    producer = broker.producer({})
-    # The filter leaves out the messages of request 0.
-    for part, warnings in [
-        ([1, 1, 0], 0),
-        ([1, 2], 1),
-        ([0, 2, 3, *[0] * 300], 2),
-        ([0] * 20, 2),
-        ([*[0] * 20, 3, 0], 3),
-        ([0, 4], 3),
-    ]:
-        for key, request in enumerate(part, 1):
+    def produce(*requests):
+        for request, key in zip(requests, keys, strict=False):
             producer.produce(name, json.dumps({"request": request, "key": key, "click": key % 2}))
         assert producer.flush(120) == 0
-        read(job, stream, SCHEMA | {"where": "request > 0"})
-        assert caplog.text.count("the rest of a list is trained without") == warnings
+
+    return stream, produce
+
+
+#: The filter leaves out the messages of request 0.
+FILTERED = SCHEMA | {"where": "request > 0"}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("filtered", [0, 1, 300])
+def test_a_list_waits_while_its_producer_pauses(job, counter, broker, filtered):
+    stream, produce = topic_of_lists(broker, max_delay="20ms")
+    produce(1, 1, 2, *[0] * filtered)
+    with closing(iter(job.loader(stream, FILTERED, 256))) as batches:
+        assert lists_in([next(batches)], 256) == [[1, 2]]
+        produce(2, 3)
+        assert lists_in([next(batches)], 256) == [[3, 4 + filtered]]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("filtered", [0, 300])
+def test_the_rest_of_a_trained_list_is_refused(job, counter, broker, filtered):
+    stream, produce = topic_of_lists(broker, follow=False)
+    produce(1, 1, 2, *[0] * filtered)
+    assert sorted(read(job, stream, FILTERED)) == [[1, 2], [3]]
+    produce(*[0] * filtered, 2, 3)
+    with pytest.raises(downpour.DataError, match="with a list whose earlier rows were trained"):
+        read(job, stream, FILTERED)
+
+
+@pytest.mark.full
+def test_a_job_that_starts_within_a_list_leaves_it_out(job, counter, broker):
+    stream, produce = topic_of_lists(broker, follow=False, start="latest")
+    produce(1, 1, 2)
+    assert read(job, stream) == []
+    produce(2, 3, 3)
+    assert read(job, stream) == [[5, 6]]
 
 
 UNGROUPED = {name: value for name, value in SCHEMA.items() if name != "group"}
@@ -288,7 +303,7 @@ def begin_stream(job, counter, folder):
     return log, stream
 
 
-def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp_path, caplog):
+def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp_path):
     log, stream = begin_stream(job, counter, tmp_path / "log")
     for schema in [UNGROUPED, SCHEMA | {"where": "key > 5"}]:
         with pytest.raises(downpour.UsageError, match="has changed while the job has untrained"):
@@ -296,8 +311,10 @@ def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp
     job.save(tmp_path / "saved")
     with cluster.job("other-lists", shards=1, warm_start=tmp_path / "saved") as other:
         Counter(other)
-        list(other.loader(stream, UNGROUPED, 256))
-    assert "may lose or repeat records of the unfinished tasks" in caplog.text
+        with pytest.raises(downpour.UsageError, match="was in the middle of this stream"):
+            list(other.loader(stream, UNGROUPED, 256))
+        untrained = {*log.key} - {*job.table("t").to_numpy()[0]}
+        assert sorted(itertools.chain(*read(other, stream))) == sorted(untrained)
 
     for batch in job.loader(stream, SCHEMA, 256):
         counter.push(batch["key"])
@@ -310,7 +327,7 @@ def test_lists_may_change_only_at_the_end_of_a_stream(cluster, job, counter, tmp
 
 
 @pytest.mark.parametrize("way", ["leave", "warm start"])
-def test_other_data_does_not_hide_a_change_of_lists(cluster, job, counter, tmp_path, caplog, way):
+def test_other_data_does_not_hide_a_change_of_lists(cluster, job, counter, tmp_path, way):
     log, stream = begin_stream(job, counter, tmp_path / "log")
     psctl(cluster, "stream", "leave", job.name)
     for batch in job.loader(log.assign(key=log.key + len(log)), UNGROUPED, 256):
@@ -322,8 +339,8 @@ def test_other_data_does_not_hide_a_change_of_lists(cluster, job, counter, tmp_p
             own = Counter(other)
             for batch in other.loader(log[:100], UNGROUPED, 256):
                 own.push(batch["key"])
-            list(other.loader(stream, UNGROUPED, 256))
-        assert "may lose or repeat records of the unfinished tasks" in caplog.text
+            with pytest.raises(downpour.UsageError, match="was in the middle of this stream"):
+                list(other.loader(stream, UNGROUPED, 256))
         return
     for _ in range(2):
         with pytest.raises(downpour.UsageError, match="has changed while the job has untrained"):

@@ -113,21 +113,20 @@ def test_a_finished_job_leaves_no_empty_progress_bar(cluster, clicks, capsys):
     cluster.delete_job("finished")
 
 
-def test_a_resume_with_fewer_epochs_warns(job, tmp_path, caplog):
+def test_a_resume_with_fewer_epochs_ends_after_those(cluster, job, tmp_path):
     data = tmp_path / "a.csv"
     data.write_text("t,row,click\n" + "".join(f"{row},{row},{row % 2}\n" for row in range(32)))
     model = Net()
     optimizer = job.optimizer(model)
-    for _ in range(2):
-        with closing(iter(job.loader(data, SCHEMA, 8, epochs=3))) as batches:
-            train(model, optimizer, itertools.islice(batches, 1))
-    assert "cannot decrease" not in caplog.text
-    train(model, optimizer, job.loader(data, SCHEMA, 8, epochs=2))
-    assert "is in epoch 1 of 3 on this data" in caplog.text
-    assert "asks for a total of 2" in caplog.text and "fresh=True" in caplog.text
-    for _ in range(2):
-        train(model, optimizer, job.loader(data, SCHEMA, 8))
-    assert caplog.text.count("cannot decrease") == 1
+    with closing(iter(job.loader(data, SCHEMA, 8, epochs=10))) as batches:
+        train(model, optimizer, itertools.islice(batches, 6))
+    with cluster.job(job.name, worker=1) as restarted:
+        model = Net()
+        optimizer = restarted.optimizer(model)
+        # The first loop is behind the job, and the second one brings the total to 3.
+        for options, samples in [({}, 48), ({"epochs": 2}, 96), ({"seed": 1}, 128)]:
+            train(model, optimizer, restarted.loader(data, SCHEMA, 8, **options))
+            assert restarted.progress == samples
 
 
 @pytest.mark.parametrize("mode", ["async", "sync"])

@@ -20,6 +20,7 @@ from clusters import (
     export,
     listed,
     run_psctl,
+    save_unevenly,
     wait_until,
 )
 from exactly_once import SCHEMA
@@ -185,7 +186,13 @@ def test_a_warm_start_refuses_shards_that_repeat_steps(tmp_path, folder):
     location = tmp_path / "checkpoints"
     warm = {"fresh": True, "warm_start": location / JOB, "shards": 3}
     with Cluster(tmp_path) as cluster:
-        train_until_evicted(cluster, cluster.job(location, shards=8), folder.new())
+        job = cluster.job(location, shards=8)
+        counter = Counter(job)
+        with doomed(job.loader(folder.new(), SCHEMA, 6, pipeline_depth=1)) as batches:
+            batch = next(batches)
+            save_unevenly(cluster, location, lambda: (counter.push(batch["key"]), counts(job)))
+            cluster.evict_workers()
+        cluster.leave()
         with pytest.raises(UsageError, match="keep its 8 shards, or resume it"):
             cluster.job(location, **warm)
         job = cluster.job(location, shards=8)

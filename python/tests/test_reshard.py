@@ -18,6 +18,7 @@ from clusters import (
     doomed,
     export,
     listed,
+    save_unevenly,
     steps_in_groups,
     wait_until,
 )
@@ -131,11 +132,12 @@ def test_step_on_only_some_shards_is_never_repeated_silently(tmp_path, location)
 
         job, counter, loader = start()
         with doomed(loader) as batches:
-            # Only the shard of the one key learns of this step.
-            next(steps_in_groups(counter, batches, 0, 1))
+            keys = next(batches)["key"]
+            save_unevenly(cluster, location, lambda: (counter.push(keys), counts(job)))
             assert counts(job, [1]) == [8]
             cluster.evict_workers()
         cluster.leave()
+        cluster.psctl("checkpoint", "restore", location, JOB, "--replace", "-y")
         refused = cluster.psctl("job", "reshard", JOB, 1, check=False)
         assert "only some shards have applied" in refused.stderr
         cluster.psctl("checkpoint", "create", JOB)

@@ -48,10 +48,19 @@ class Folder:
     def __init__(self, path):
         self.path = path
         self._numbers = itertools.count()
+        self._starts = []
         path.mkdir()
 
     def add(self, age_s=0, **columns):
-        pd.DataFrame(columns).to_parquet(self.path / "_new")
+        rows = given = pd.DataFrame(columns)
+        # A stream refuses a file that starts like an earlier one, so it gets another first row.
+        for first in range(1, len(given)):
+            if not any(rows.head(256).equals(start) for start in self._starts):
+                break
+            order = [first, *range(first), *range(first + 1, len(given))]
+            rows = given.iloc[order].reset_index(drop=True)
+        self._starts.append(rows.head(256))
+        rows.to_parquet(self.path / "_new")
         os.utime(self.path / "_new", 2 * (time.time() - age_s,))
         (self.path / "_new").rename(self.path / f"{next(self._numbers)}.parquet")
 
@@ -113,6 +122,28 @@ def test_daily_runs_train_only_what_is_new(job, folder):
     folder.add(key=KEYS[10:])
     count(job, counter, folder.new())
     assert counts(job) == [1] * 16
+
+
+def test_a_daily_program_trains_its_replaced_file_before_a_stream(cluster, job, folder, tmp_path):
+    orders = tmp_path / "orders.csv"
+
+    def night(keys, steps=None):
+        with cluster.job(job.name, worker=1) as worker:
+            counter = Counter(worker)
+            count(worker, counter, orders)
+            folder.add(key=keys)
+            count(worker, counter, folder.new(), batch_size=1, steps=steps)
+
+    for order, keys in [(KEYS[0], KEYS[1:4]), (KEYS[4], KEYS[5:8])]:
+        orders.write_text(f"key\n{order}\n")
+        night(keys)
+    night(KEYS[8:12], steps=1)
+    orders.write_text(f"key\n{KEYS[12]}\n")
+    with pytest.raises(UsageError, match="stream"):
+        night([])
+    orders.unlink()
+    night(KEYS[13:])
+    assert counts(job) == [1] * 12 + [0] + [1] * 3
 
 
 def test_restarted_program_skips_history_and_follows_on(cluster, job, folder):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from clusters import JOB, KEYS, Cluster, Counter, counts, doomed, steps_in_groups
+from clusters import JOB, KEYS, Cluster, Counter, counts, doomed, steps_in_groups, wait_until
 from support import DIM, INIT, SCHEMA, Net, loss_of, train, write_clicks
 
 import downpour
@@ -297,7 +297,8 @@ def test_batches_that_outlast_the_loop_return_without_a_step(tmp_path):
                 cluster.evict_workers()
             cluster.leave()
             job = cluster.job()
-            count_all(job)
+            for _ in range(1 + has_next_loop):
+                count_all(job)
             assert counts(job) == [1 + has_next_loop] * len(KEYS)
             cluster.leave()
 
@@ -341,21 +342,92 @@ def test_workers_that_hold_batches_may_wait_for_each_other(cluster, job):
     assert counts(job, keys) == [1] * len(keys)
 
 
-def test_moving_on_while_another_worker_holds_batches_warns(cluster, job, caplog):
-    with cluster.job(job.name, worker=1) as worker:
-        counter = hold_the_last_batch(worker, 1)
-        own = Counter(job)
-        for batch in job.loader(RECORDS, KEY_SCHEMA, 4, seed=1):
-            own.push(batch["key"])
+@pytest.mark.parametrize("ending", ["step", "failure", "nothing"])
+def test_other_data_waits_for_the_batches_that_a_worker_holds(cluster, job, caplog, ending):
+    with (
+        cluster.job(job.name, worker=2, round_timeout=0.1 if ending == "nothing" else 60) as other,
+        ThreadPoolExecutor() as pool,
+    ):
+        own = Counter(other)
+
+        def move_on():
+            for batch in other.loader(RECORDS, KEY_SCHEMA, 4, seed=1):
+                own.push(batch["key"])
+
+        with contextlib.suppress(MemoryError), cluster.job(job.name, worker=1) as worker:
+            counter = hold_the_last_batch(worker, 1)
+            with caplog.at_level("INFO", "downpour"):
+                moving = pool.submit(move_on)
+                wait_until(lambda: "holds batches of the previous data" in caplog.text)
+            if ending == "failure":
+                raise MemoryError
+            if ending == "nothing":
+                with pytest.raises(downpour.UsageError, match="still holds batches"):
+                    moving.result()
+            counter.optimizer.step()
+        if ending == "step":
+            moving.result()
+        elif ending == "failure":
+            with pytest.raises(downpour.UsageError, match="a worker has left before"):
+                moving.result()
+            count_all(job)
+    assert counts(job) == [1 + (ending == "step")] * len(KEYS)
+
+
+def test_workers_may_carry_gradients_over_to_other_data(cluster, job):
+    keys = list(range(1, 8193))
+    has_batch = threading.Barrier(2, timeout=60)
+
+    def work(worker):
+        counter = Counter(worker)
+        for index, batch in enumerate(worker.loader({"key": keys}, KEY_SCHEMA, 64)):
+            count_with(counter, batch).backward()
+            if index == 0:
+                has_batch.wait()
+        for batch in worker.loader({"key": keys}, KEY_SCHEMA, 64, seed=1):
+            count_with(counter, batch).backward()
         counter.optimizer.step()
-    assert caplog.text.count("another worker holds batches") == 1
-    assert counts(job) == [2] * len(KEYS)
+
+    with cluster.job(job.name, worker=1) as other, ThreadPoolExecutor() as pool:
+        list(pool.map(work, [job, other]))
+    assert counts(job, keys) == [2] * len(keys)
 
 
-def test_accumulating_with_backup_workers_warns(job, caplog):
+@pytest.mark.parametrize(("look_ahead", "group"), [(0, 2), (None, 2), (1, 1)])
+def test_backup_workers_refuse_a_step_for_earlier_batches(cluster, job, look_ahead, group):
     job.consistency = "sync(1)"
-    list(steps_in_groups(Counter(job), job.loader(RECORDS, KEY_SCHEMA, 4), 0, 2))
-    assert caplog.text.count("use no backup workers") == 1
+    with (
+        pytest.raises(downpour.UsageError, match="without backup workers"),
+        cluster.job(job.name, worker=1) as worker,
+    ):
+        loader = worker.loader(RECORDS, KEY_SCHEMA, 4)
+        loader.look_ahead = look_ahead
+        list(steps_in_groups(Counter(worker), loader, look_ahead or 0, group))
+    count_all(job)
+    assert counts(job) == ONCE
+
+
+def test_backup_workers_allow_skipped_batches(job):
+    job.consistency = "sync(1)"
+    counter = Counter(job)
+    for batch in itertools.islice(job.loader(RECORDS, KEY_SCHEMA, 4), 1, None, 2):
+        counter.push(batch["key"])
+    assert sum(counts(job)) == len(KEYS) // 2
+
+
+def test_a_step_that_misses_some_shards_is_not_repeated(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        job = cluster.connection.job(JOB, shards=16)
+        counter = Counter(job)
+        with doomed(job.loader(RECORDS, KEY_SCHEMA, 2)) as batches:
+            counter.push(next(batches)["key"])
+            assert sum(counts(job)) == 2
+            cluster.evict_workers()
+        with contextlib.suppress(downpour.DownpourError):
+            job.close()
+        job = cluster.job(worker=1)
+        list(steps_in_groups(Counter(job), job.loader(RECORDS, KEY_SCHEMA, 1), 0, 4))
+        assert counts(job) == ONCE
 
 
 def test_a_fault_repeats_no_record_of_any_loop(tmp_path):
@@ -394,6 +466,29 @@ def test_a_run_keeps_the_files_that_it_started_with(cluster, job, clicks, caplog
     assert sorted(rows + run(cluster, job, clicks.parent)) == ROWS
     assert "not reading 1 new file" in caplog.text
     assert len(run(cluster, job, clicks.parent)) == len(ROWS) + 80
+
+
+@pytest.mark.parametrize("state", ["unfinished", "finished", "left"])
+def test_a_corrected_file_is_not_taken_for_the_trained_one(cluster, job, tmp_path, state):
+    def program(path, steps=None):
+        with cluster.job(job.name, worker=1) as worker:
+            counter = Counter(worker)
+            with contextlib.closing(iter(worker.loader(path, KEY_SCHEMA, 8192))) as batches:
+                for batch in itertools.islice(batches, steps):
+                    counter.push(batch["key"])
+            if state == "left":
+                list(worker.loader(RECORDS, KEY_SCHEMA, 16))
+            return worker.progress
+
+    paths = [tmp_path / name / "a.csv" for name in ("first", "copy")]
+    for path in paths:
+        path.parent.mkdir()
+        path.write_text("key\n" + "1\n" * 20_000)
+    program(paths[0], 1 if state == "unfinished" else None)
+    paths[0].write_text("key\n" + "1\n" * 10_000 + "2\n" + "1\n" * 9_999)
+    with pytest.raises(downpour.UsageError, match="has been written again"):
+        program(paths[0])
+    assert program(paths[1]) == 20_000
 
 
 def test_an_unfinished_write_stops_only_a_new_run(cluster, job, clicks):

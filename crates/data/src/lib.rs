@@ -47,6 +47,7 @@ pub use check::{CheckOptions, DataCheck, InputWatcher, LabelUse, LargeValues};
 pub use order::{RowOrder, SplitOrder};
 pub use source::aliases::select_inputs;
 pub use source::discover::require_plain_files;
+pub use source::files::contents::Contents;
 pub use source::files::listed::Listed;
 pub use source::files::unlabeled::{Rows, Unlabeled};
 pub use source::files::{Files, Summary, latest_versions, open, open_all_columns, open_at};

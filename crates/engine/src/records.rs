@@ -3,6 +3,7 @@
 //!
 //! Each record has one type here that reads and changes it.
 
+mod contents;
 mod data;
 mod inventory;
 mod model;

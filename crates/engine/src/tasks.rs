@@ -99,7 +99,7 @@ impl ReadOptions {
 pub struct StartPosition {
     /// The current epoch, counted from 0.
     pub epoch: u64,
-    /// Total number of epochs.
+    /// The highest total number of epochs that the job has been asked for.
     pub epochs: u64,
     /// Number of completed tasks in the current epoch.
     pub tasks_done: u32,
@@ -111,7 +111,7 @@ pub struct StartPosition {
     pub clock: u64,
     /// The name and URI of the checkpoint that the job was restored from, if any.
     pub checkpoint: Option<(String, String)>,
-    /// True if all tasks of all epochs are complete, in which case increasing the number of epochs
+    /// True if the job has completed the loop's epochs, in which case increasing their number
     /// continues the training, or if the job was stopped early.
     pub done: bool,
     /// True if the data is a stream, which has no epochs and no last task.
@@ -278,16 +278,9 @@ impl Tasks {
             error => error.into(),
         });
         let view = with_session_error(session, defined).await?;
-        let is_replaced = known.is_some_and(|known| known.generation != view.generation);
-        if is_replaced && unpushed::is_held_by_others(known, session) {
-            tracing::warn!(
-                "job {name:?} moves on to other data while another worker holds batches of the \
-                 previous data without a step; they are never trained if that worker skips them \
-                 or fails, so take the last step directly after the loop"
-            );
-        }
         session.advance_stage(stage_of(&view));
-        let leases = TaskLeases::new(&view, &loops.request_seq);
+        let mut leases = TaskLeases::new(&view, &loops.request_seq);
+        leases.finish_if_beyond(&view, plan.epochs);
         let layout = layout_of(&view)?;
         let batch_size = read_options.batch_size;
         let fits = plan.is_stream() || (layout.batch_size() as usize).is_multiple_of(batch_size);
@@ -615,6 +608,7 @@ impl Tasks {
         let idle = idle && state.trials.lock().is_announced();
         let step_us = state.step_us;
         let mut request = state.leases.request(step_us, leave);
+        request.epochs = self.plan.epochs;
         request.validation = Some(state.hold.request());
         request.unfinished = state.ledger.unfinished().filter(|_| leave);
         // After the end of the data, the program may still push them, or skip them on purpose.

@@ -103,8 +103,6 @@ pub struct TrainBuilder {
     restart_schedule: bool,
     /// How often the program has turned to this data, if [`Passes`] counts that.
     visit: Option<Visit>,
-    /// Whether this process has just completed a loop on the same data.
-    is_next_pass: bool,
 }
 
 /// The options of a loop that do not depend on where its batches come from.
@@ -183,7 +181,6 @@ impl Job {
             log_every: TrainBuilder::LOG_EVERY_DEFAULT,
             restart_schedule: false,
             visit: None,
-            is_next_pass: false,
         }
     }
 }
@@ -264,6 +261,8 @@ impl TrainBuilder {
             };
         let optimizers = self.job.optimizers().clone();
         let restart_schedule = self.restart_schedule;
+        self.await_previous_data()?;
+        self.check_contents()?;
         let (tasks, start_position) = match self.join(validation, first_save) {
             // Another worker has just started the run, with another version of a table.
             Err(_) if self.pin_data().unwrap_or(false) => {
@@ -274,7 +273,6 @@ impl TrainBuilder {
             joined => joined?,
         };
         self.check_returned_lists(&layout)?;
-        self.warn_of_further_epochs(&start_position);
         if !start_position.done && !self.job.stopping() {
             let files = finished_paths.as_ref().and_then(Paths::opened);
             self.job.data_record().record_run(files.as_ref())?;

@@ -28,7 +28,7 @@ use serde::de::DeserializeOwned;
 
 use crate::graph::Graph;
 use crate::inherited::InheritedMeaning;
-use crate::training_data::{FileIds, InheritedRuns, TrainingData};
+use crate::training_data::{FileIds, InheritedRuns, TrainedContents, TrainingData};
 use crate::{Error, ModelSpec, Result};
 
 /// What the weights mean. It changes only by compare-and-set, so of two workers with different
@@ -78,6 +78,12 @@ pub static INHERITED_RUNS: Attached<InheritedRuns> = Attached {
 /// The files that the current run started with.
 pub static RUN_FILES: Attached<FileIds> =
     Attached { key: "run-files", decode: FileIds::from_bytes, encode: FileIds::to_bytes };
+/// What the files of the latest runs held, oldest first. A data ID covers only the ends of a file.
+pub static FILE_CONTENTS: Attached<Vec<TrainedContents>> = Attached {
+    key: "file-contents",
+    decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
+    encode: |contents| serde_json::to_vec(contents).expect("contents serialize to JSON"),
+};
 /// The [ID](downpour_checkpoint::manifest::validation_id) of the validation whose model has the
 /// best score. The validator sets it before it takes the checkpoint, because the task queue records
 /// that checkpoint only afterward.

@@ -18,6 +18,9 @@ pub struct TrainingData {
     /// The tables of the current run as `PATH@vVERSION`, for people to read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<String>,
+    /// Whether the latest loop over a stream was to end with the records that it found.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stream_ends: bool,
 }
 
 impl TrainingData {
@@ -37,7 +40,7 @@ pub struct InheritedRuns {
     /// The run on files that the model ended with, if it was finished.
     last: Option<u64>,
     plans: BTreeMap<u64, u64>,
-    /// Whether the model ended on a stream.
+    /// Whether the model ended in the middle of a stream.
     pub is_on_stream: bool,
 }
 
@@ -48,10 +51,10 @@ impl InheritedRuns {
         self.left.extend(self.last.take());
         self.left.extend(runs.left.iter().map(|key| key.0));
         self.plans.extend(runs.plans.iter().map(|(name, plan)| (*name, plan.0)));
-        self.is_on_stream = queue.stream().is_some();
+        self.is_on_stream = queue.stream().is_some() && !queue.is_finished();
         if let Some(RunKey(current)) = runs.current {
             self.left.remove(&current);
-            self.last = (queue.is_finished() && !self.is_on_stream).then_some(current);
+            self.last = (queue.is_finished() && queue.stream().is_none()).then_some(current);
         }
     }
 
@@ -114,6 +117,20 @@ impl FileIds {
             _ => Err(format!("{} bytes are not a list of file IDs", content.len())),
         }
     }
+}
+
+/// An entry of [`FILE_CONTENTS`](crate::properties::FILE_CONTENTS): what the files of a plan held
+/// when they were trained. The other fields are those of `downpour_data::Contents`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrainedContents {
+    /// The [first key](RunKey::first) of the plan.
+    pub plan: u64,
+    /// A hash of the files' paths, times and entity tags.
+    pub stamp: u64,
+    /// A hash of the paths of the files in buckets.
+    pub location: u64,
+    /// A hash of the contents, which can be compared only at the same location.
+    pub digest: u64,
 }
 
 #[cfg(test)]

@@ -1,3 +1,4 @@
+pub(crate) mod contents;
 pub(crate) mod listed;
 mod stage;
 pub(crate) mod unlabeled;

@@ -17,7 +17,7 @@ use crate::source::storage::{Handle, Storage, file_name};
 use crate::source::{csv, libfm, parquet};
 
 /// Number of bytes that the fingerprint covers at each end of a file.
-const FINGERPRINT_BYTES: u64 = 16 << 10;
+pub(crate) const FINGERPRINT_BYTES: u64 = 16 << 10;
 
 /// A data file, and what is known about it without reading all of it.
 pub(crate) struct DataFile {
@@ -29,8 +29,8 @@ pub(crate) struct DataFile {
     /// Number of rows. It is an estimate unless `exact` is set.
     pub(crate) rows: u64,
     pub(crate) exact: bool,
-    /// A hash of the file's length, its first and last bytes, and its deleted rows. It detects
-    /// changed Parquet data, because the footer holds the sizes and value ranges of the columns.
+    /// A hash of the file's length, its first and last bytes, and its deleted rows. Other
+    /// changes take the [contents](crate::Contents) to detect.
     pub(crate) hash: u64,
     /// True for a file of a stream, whose malformed rows are skipped.
     pub(crate) is_followed: bool,

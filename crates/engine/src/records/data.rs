@@ -192,6 +192,11 @@ impl DataRecord {
         updated.map(drop)
     }
 
+    /// Records whether the loop that joins a stream waits for further records.
+    pub(crate) fn record_following(&self, follows: bool) -> Result<()> {
+        self.update(|data| data.stream_ends = !follows)
+    }
+
     /// Changes the record by compare-and-set, so that no other worker's change is lost.
     fn update(&self, mut change: impl FnMut(&mut TrainingData)) -> Result<()> {
         let updated = self.connection.properties().update(TRAINING_DATA, |stored| {

@@ -23,6 +23,8 @@ pub(super) struct TaskLeases {
     generation: u64,
     epoch: u64,
     finished: bool,
+    /// Whether the job had done the epochs of this loop before it began, and has further ones.
+    is_overtaken: bool,
     /// The sequence number of the session's latest request, across all loops.
     request_seq: Arc<AtomicU64>,
     /// The sequence number of this loop's latest request. `answered` is that of the latest answered
@@ -92,6 +94,7 @@ impl TaskLeases {
             generation: view.generation,
             epoch: view.epoch,
             finished: view.is_finished(),
+            is_overtaken: false,
             sequence,
             answered: sequence,
             queue: BTreeSet::new(),
@@ -112,8 +115,14 @@ impl TaskLeases {
         }
     }
 
+    /// Leaves a loop without tasks if the job has gone beyond the `epochs` that it asks for.
+    pub(super) fn finish_if_beyond(&mut self, view: &v1::TaskQueueView, epochs: u64) {
+        let has_more = view.plan.as_ref().is_some_and(|plan| plan.epochs > epochs);
+        self.is_overtaken = has_more && view.epoch >= epochs;
+    }
+
     pub(super) fn is_finished(&self) -> bool {
-        self.finished
+        self.finished || self.is_overtaken
     }
 
     /// Returns the next task for the reader. If there is none, the next request asks for one.

@@ -177,7 +177,7 @@ impl Loops {
         self.active.wait_idle().await;
     }
 
-    fn running(&self) -> impl Iterator<Item = Arc<Tasks>> {
+    pub(super) fn running(&self) -> impl Iterator<Item = Arc<Tasks>> {
         let all = self.tasks.lock().clone();
         all.into_iter().filter_map(|tasks| tasks.upgrade())
     }

@@ -8,16 +8,20 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use downpour_client::{Coordinators, Error as ClientError, Session};
+use downpour_client::{Clock, Coordinators, Error as ClientError, Session};
+use downpour_core::protocol::task_queue::Plan;
+use downpour_core::setting::Setting;
 use downpour_proto::v1;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::{LEAVE_TIMEOUT, POLL_INTERVAL, Tasks};
+use super::{LEAVE_TIMEOUT, Loops, POLL_INTERVAL, Tasks, stage_of};
 use crate::connection::Connection;
 use crate::{Error, Result};
 
 /// The first interval between looks at the holders, which usually push at once.
 const FIRST_DELAY: Duration = Duration::from_millis(20);
+/// A longer wait for them is logged.
+const QUIET_WAIT: Duration = Duration::from_secs(10);
 
 impl Tasks {
     /// Records a push outside of the loop's steps, which covers all batches but the latest `held`.
@@ -42,6 +46,74 @@ impl Tasks {
                 v1::AdvanceTaskQueueRequest { unpushed, keeps_unpushed: false, ..request };
             report(connection, request);
         }
+    }
+}
+
+impl Loops {
+    /// Waits until no other worker holds batches of a finished queue for which `is_other` is true.
+    /// They could not return to the job once it has gone on to other data.
+    ///
+    /// # Errors
+    /// Fails if such a worker has failed meanwhile, or takes longer than a round may.
+    pub(crate) fn await_held_batches(&self, is_other: impl Fn(&Plan) -> bool) -> Result<()> {
+        let Self { connection, .. } = self;
+        let queue = connection.status()?.task_queue.unwrap_or_default();
+        let plan = queue.plan.clone().and_then(|plan| Plan::try_from(plan).ok());
+        if queue.unpushed_sessions.is_empty() || !plan.as_ref().is_some_and(is_other) {
+            return Ok(());
+        }
+        // This program's own gradients go into its next step, and the others may be waiting too.
+        self.running().for_each(|tasks| _ = tasks.cover_unpushed(connection, 0));
+        let session = connection.session();
+        if !is_held_by_others(Some(&queue), session) {
+            return Ok(());
+        }
+        let waited = wait_for_steps(connection.cluster().coordinators(), session, &queue);
+        connection.cluster().block_on_interruptible(Box::pin(waited))
+    }
+}
+
+async fn wait_for_steps(
+    coordinators: &Coordinators,
+    own: &Session,
+    finished: &v1::TaskQueueView,
+) -> Result<()> {
+    // The holders' last steps must not wait for this worker in a round.
+    Clock::new(own).wait_in(stage_of(finished)).await?;
+    let name = own.state().view.spec.name.clone();
+    tracing::info!("another worker of job {name:?} holds batches of the previous data");
+    let started = Instant::now();
+    let mut delay = FIRST_DELAY;
+    let mut has_logged = false;
+    loop {
+        let status = coordinators.brief_status(&name, false).await?.unwrap_or_default();
+        let queue = status.task_queue.filter(|queue| queue.generation == finished.generation);
+        let Some(queue) = queue else { return Ok(()) };
+        if queue.epoch < finished.epoch {
+            return Err(Error::usage(format!(
+                "job {name:?} cannot go on to other data, because a worker has left before it had \
+                 trained its last batches of the previous data; run the program again to train them"
+            )));
+        }
+        if !is_held_by_others(Some(&queue), own) {
+            return Ok(());
+        }
+        if started.elapsed() > own.round_options().timeout {
+            return Err(Error::usage(format!(
+                "job {name:?} cannot go on to other data, because another worker still holds \
+                 batches of the previous data without a step; take the last step directly after \
+                 the loop, or raise {}",
+                Setting::Named("round_timeout")
+            )));
+        }
+        if started.elapsed() > QUIET_WAIT && !std::mem::replace(&mut has_logged, true) {
+            tracing::warn!(
+                "waiting for a worker of job {name:?} that holds batches of the previous data; \
+                 take the last step directly after the loop"
+            );
+        }
+        sleep(delay).await;
+        delay = POLL_INTERVAL.min(2 * delay);
     }
 }
 

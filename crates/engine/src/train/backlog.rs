@@ -85,6 +85,8 @@ pub(super) struct Backlog {
     passed_over: Option<Fingerprints>,
     /// The oldest batch that has left such a program gradients since its last push.
     accumulated: Option<Fingerprints>,
+    /// Whether the next push may have the gradients of a batch before the latest.
+    has_earlier_gradients: bool,
 }
 
 impl Backlog {
@@ -111,6 +113,7 @@ impl Backlog {
 
     /// Records that the program has discarded the gradients of the earlier batches.
     pub(super) fn discard(&mut self) {
+        self.has_earlier_gradients = false;
         if let Some(accumulated) = self.accumulated.take() {
             self.passed_over.get_or_insert(accumulated);
         }
@@ -129,6 +132,7 @@ impl Backlog {
         let has_keys_only_of = |own: &Fingerprints, other: &Fingerprints| {
             lookups.iter().any(|keys| own.contains(keys) && !other.contains(keys))
         };
+        self.has_earlier_gradients |= has_keys_only_of(earlier, &latest);
         if has_keys_only_of(&latest, earlier) {
             self.passed_over = None;
         } else if has_keys_only_of(earlier, &latest) {
@@ -141,6 +145,9 @@ impl Backlog {
         &mut self,
         latest: impl FnOnce() -> Fingerprints,
     ) -> Result<(), Undeclared> {
+        // Only a program without a declaration shows which batches it has skipped.
+        self.has_earlier_gradients |=
+            self.is_latest_delivered() && (self.has_gradients || self.look_ahead.is_some());
         if self.look_ahead.is_some() || !self.is_latest_delivered() {
             return Ok(());
         }
@@ -206,6 +213,7 @@ impl Backlog {
         self.has_learned = true;
         self.has_inherited = false;
         self.accumulated = None;
+        self.has_earlier_gradients = false;
         let newest_first = self.unpushed.iter().enumerate().rev();
         let oldest_held = newest_first.filter(|(_, batch)| **batch == Batch::Delivered).take(held);
         let end = oldest_held.last().map_or(self.unpushed.len(), |(position, _)| position);
@@ -215,6 +223,12 @@ impl Backlog {
             self.smallest_group = Some(self.smallest_group.unwrap_or(batches).min(batches));
         }
         Ok(Coverage { batches, held: self.unpushed.len() })
+    }
+
+    /// Returns true if the next push of the loader's step is for another batch than that step's, or
+    /// for several.
+    pub(super) fn pushes_earlier_batches(&self) -> bool {
+        self.is_running() && (self.has_earlier_gradients || self.look_ahead > Some(0))
     }
 
     /// Returns the number of batches that the program has fetched ahead.

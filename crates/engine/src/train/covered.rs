@@ -10,9 +10,6 @@ use crate::batch::BatchPlace;
 pub(crate) struct Covered {
     /// One range for each task. Without any, shards always apply the push.
     pub(super) steps: Vec<TaskStep>,
-    /// Whether the push has several batches. Even shards without any of their keys must then mark
-    /// them, so that the next worker can leave them out.
-    pub(super) is_group: bool,
     /// Whether the job's progress already has these batches, from before a fault.
     pub(super) is_counted: bool,
 }
@@ -41,7 +38,7 @@ impl Covered {
         let shard = CLOCK_SHARD.0 as usize;
         let is_applied = |batch: &BatchPlace| batch.applied_on.contains(&shard);
         let is_counted = !batches.is_empty() && batches.iter().flatten().all(is_applied);
-        Self { steps, is_group: batches.len() > 1, is_counted }
+        Self { steps, is_counted }
     }
 }
 
@@ -70,7 +67,6 @@ mod tests {
     fn push_names_one_range_for_each_task() {
         let mut batches = [step(4, 10), step(4, 20), step(2, 10)].map(|own| Some(place(own, &[])));
         assert_eq!(Covered::new(&batches).steps, [step(4, 20), step(2, 10)]);
-        assert!(Covered::new(&batches).is_group && !Covered::new(&batches[..1]).is_group);
         batches[1] = None;
         assert!(Covered::new(&batches).steps.is_empty());
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use downpour_core::id::ShardId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::progress::JobProgress;
-use downpour_core::protocol::task_queue::order_id;
+use downpour_core::protocol::task_queue::{Plan, RunKey, order_id};
 use downpour_core::setting::Setting;
 use downpour_data::DataCheck;
 use downpour_data::stream::Start;
@@ -117,26 +117,6 @@ impl TrainBuilder {
         )))
     }
 
-    /// Warns if the loop trains more epochs than it has asked for. The job cannot lower its number,
-    /// because a smaller one may just be the first loop of a worker that has restarted.
-    pub(super) fn warn_of_further_epochs(&self, start: &StartPosition) {
-        let asked = self.read_options.epochs;
-        // Between two passes, faster workers may already have begun the one after the next.
-        if asked < start.epochs && !start.done && !self.is_next_pass {
-            tracing::warn!(
-                "job {:?} is in epoch {} of {} on this data, and this loop trains to that end \
-                 although it asks for a total of {asked}, because `epochs` cannot decrease; if \
-                 that is too many, train a new job from these weights with {}, or use {} to start \
-                 over",
-                self.job.connection().job_name(),
-                start.epoch + 1,
-                start.epochs,
-                Setting::WarmStart,
-                Setting::Fresh
-            );
-        }
-    }
-
     /// Stores what the job must know of the run before its first step. A warm start is finished.
     pub(super) fn settle_run(
         &self,
@@ -164,17 +144,19 @@ impl TrainBuilder {
             let takes_tasks = queue.stream.is_none_or(|view| view.revision == 0)
                 && inherited.as_ref().is_some_and(|position| !position.tasks.is_empty());
             if takes_tasks && record.has_other_lists(&opened.id(), &layout.schema)? {
-                tracing::warn!(
-                    "the source of the warm start was in the middle of {}, with another `group` \
-                     or `where`, so this job may lose or repeat records of the unfinished tasks; \
-                     to avoid that, train the source to the stream's end",
+                return Err(Error::usage(format!(
+                    "{}: the source of the warm start was in the middle of this stream with another \
+                     `group`, or another `where` of its lists, so records would be lost or \
+                     repeated; first train the source to the end without following the stream, or \
+                     warm-start from its export, which has no position",
                     stream.path
-                );
+                )));
             }
             start = inherited.or_else(|| opened.latest.clone().map(Into::into));
         }
         // A worker that joins later must not find the inherited tasks beside the source's lists.
         record.record_lists(&opened.id(), &layout.schema)?;
+        record.record_following(stream.options.follow)?;
         if is_warm_started {
             tasks.settle(self.job.connection(), None, start)?;
         }
@@ -232,8 +214,33 @@ impl TrainBuilder {
         let rows: Option<u64> = data.dataset().splits()?.iter().map(|split| split.rows).sum();
         Ok(rows.filter(|_| !start_position.is_stream && !self.may_stop_early()).map(|rows| {
             let rows = (rows as f64 * data.selected_share()) as u64;
-            rows.saturating_mul(self.read_options.epochs.max(start_position.epochs))
+            rows.saturating_mul(self.read_options.epochs.max(start_position.epoch))
         }))
+    }
+
+    /// Lets the other workers finish the job's previous data, if this loop has other data.
+    pub(super) fn await_previous_data(&self) -> Result<()> {
+        let own = RunKey::first(&self.plan_id()?);
+        match self.opened.is_ok() && !self.job.stopping() {
+            true => self.job.loops().await_held_batches(|plan| plan.run_key(1) != own),
+            false => Ok(()),
+        }
+    }
+
+    /// Fails if the job's position in the files was reached with other contents of them.
+    pub(super) fn check_contents(&self) -> Result<()> {
+        let Some(paths) = self.source.paths().filter(|_| !self.job.stopping()) else {
+            return Ok(());
+        };
+        let own = RunKey::first(&self.plan_id()?);
+        let starts_anew = || {
+            let queue = self.job.status()?.task_queue.unwrap_or_default();
+            let plan = queue.plan.clone().and_then(|plan| Plan::try_from(plan).ok());
+            let is_untouched = queue.samples == 0 && queue.leased == 0;
+            let adds_epochs = queue.is_finished() && self.read_options.epochs > queue.epoch;
+            Ok(plan.is_none_or(|plan| plan.run_key(1) != own) || is_untouched || adds_epochs)
+        };
+        self.job.data_record().record_contents(&paths, own, starts_anew)
     }
 
     /// Joins the job's task queue.

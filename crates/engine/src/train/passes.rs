@@ -8,7 +8,7 @@ use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::hash::salt;
 use downpour_core::id::SessionId;
 use downpour_core::protocol::task_queue::{RunKey, Visit, order_id};
-use downpour_model::properties::INHERITED_RUNS;
+use downpour_model::properties::{INHERITED_RUNS, TRAINING_DATA};
 use downpour_model::training_data::InheritedRuns;
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
@@ -77,6 +77,11 @@ struct Pass {
 /// Returns the [name](Visit::name) of a plan.
 fn plan_name(paths: &[String], shuffle_seed: Option<u64>) -> u64 {
     salt(&format!("{} {shuffle_seed:?}", paths.join("\n")))
+}
+
+/// Returns true if `path` has no data, as opposed to being unreachable.
+fn is_gone(path: &str) -> bool {
+    matches!(downpour_data::latest_versions(&[path]), Err(downpour_features::Error::NoData { .. }))
 }
 
 /// Returns the job's status, with the answer to `query`.
@@ -165,8 +170,9 @@ impl Passes {
         *self = Passes { precedence: std::mem::take(&mut self.precedence), ..saved };
     }
 
-    /// Skips a loop without opening its data, if the model has trained `paths` and is now on a
-    /// stream or in the middle of other data. Returns true if it did.
+    /// Skips a loop without opening its data, if the model has trained `paths` and is now in the
+    /// middle of other data, or has gone on to a stream while they were deleted. Returns true if it
+    /// did.
     ///
     /// # Errors
     /// Fails if the coordinators are unreachable.
@@ -178,30 +184,44 @@ impl Passes {
         let query = v1::RunQuery { run: guess.map(|plan| plan.0), name: Some(name) };
         let status = status_with(job, query)?;
         let inherited = self.inherited(job, &status)?;
-        // Between two runs, the paths may have new files, which the next one must train.
+        // Between two runs, the paths may have new files, which the next one must train. So must a
+        // daily program whose previous run has failed in a stream.
+        let stream_ends =
+            TRAINING_DATA.get(&status.properties)?.is_some_and(|data| data.stream_ends);
         let is_busy = status.task_queue.as_ref().map_or(inherited.is_on_stream, |queue| {
-            queue.stream.is_some() || (!queue.is_finished() && queue.tasks_done > 0)
+            let is_on_stream = queue.stream.is_some();
+            let has_begun =
+                if is_on_stream { !stream_ends || queue.leased > 0 } else { queue.tasks_done > 0 };
+            !queue.is_finished() && has_begun
         });
+        let is_on_files = status.task_queue.as_ref().is_some_and(|queue| queue.stream.is_none());
         let own = status.run.and_then(|run| run.plan).map(RunKey);
         let Some(plan) = own.or_else(|| inherited.plan(name)) else { return Ok(false) };
         let mut next = self.next(plan, None);
         let status = if own.or(guess) == Some(next.id()) { status } else { next.status(job)? };
         next.is_inherited = self.is_inherited(&next, job, &status)?;
         self.trained = (next.is_inherited || is_left(&status)).then_some(next);
-        let Some(next) = self.trained.filter(|_| is_busy) else { return Ok(false) };
+        let skips = |_: &Pass| is_busy || (!is_on_files && paths.iter().all(|path| is_gone(path)));
+        let Some(next) = self.trained.filter(skips) else { return Ok(false) };
         self.record(next);
         Ok(true)
     }
 
     /// Skips the loop that [`Passes::skip`] has just been asked about, if the opened `paths` still
-    /// have the data that the model has trained. Returns true if it did. It sends no request.
+    /// have the data that the model has trained. Returns true if it did.
     ///
     /// # Errors
-    /// Fails if the files cannot be read.
-    pub fn skip_unchanged(&mut self, paths: &Paths, shuffle_seed: Option<u64>) -> Result<bool> {
+    /// Fails if the files cannot be read, or differ from the trained ones only between their ends.
+    pub fn skip_unchanged(
+        &mut self,
+        job: &Job,
+        paths: &Paths,
+        shuffle_seed: Option<u64>,
+    ) -> Result<bool> {
         let Some((next, files)) = self.trained.take().zip(paths.opened()) else { return Ok(false) };
         let is_unchanged = RunKey::first(&order_id(&data_id(&files)?, shuffle_seed)).0 == next.plan;
         if is_unchanged {
+            job.data_record().require_trained_contents(paths, RunKey(next.plan))?;
             self.record(next);
         }
         Ok(is_unchanged)
@@ -236,15 +256,21 @@ impl Passes {
         next.is_inherited = stream.is_none() && self.is_inherited(&next, &job, &status)?;
         // The coordinators would refuse a run of this job too, but only after the data's check.
         if stream.is_none() && (next.is_inherited || is_left(&status)) {
+            if let Some(paths) = builder.source.paths() {
+                job.data_record().require_trained_contents(&paths, RunKey(next.plan))?;
+            }
             self.record(next);
             return Ok(None);
+        }
+        // The chief in turn waits for the batches that this worker holds.
+        let is_held =
+            status.task_queue.as_ref().is_some_and(|queue| !queue.unpushed_sessions.is_empty());
+        if is_held && !self.precedence.is_chief() {
+            builder.await_previous_data()?;
         }
         let follows_chief = self.let_chief_begin(&next, stream.is_some(), &job, &status)?;
         let keeps_end = follows_chief && stream.as_ref().is_some_and(|own| !own.options.follow);
         builder.visit = Some(Visit { number: next.visit, name, keeps_end });
-        builder.is_next_pass = self.last.id() == next.id()
-            && self.last.is_confirmed
-            && self.last.epochs_done == self.last.epochs;
         // Each loop on a stream goes on where the last one ended.
         if stream.is_none() {
             builder.read_options.epochs = next.epochs;

@@ -590,11 +590,9 @@ impl Push {
             variable: *variable,
             floats: gradients.into(),
         });
-        // A batch that a process group trained again would reach its dense weights twice.
-        let is_of_ranks = session.is_in_group() && !self.covered.steps.is_empty();
-        // A reshard may stop a round in the middle of a task, and needs equal marks on all shards.
-        let is_of_round = round.is_some() && !self.covered.steps.is_empty();
-        let marks_all = is_marked && (self.covered.is_group || is_of_ranks || is_of_round);
+        // Even a shard without any of its keys marks a batch. Otherwise the next worker would get
+        // it again, and could accumulate it with others, or apply it to a process group's weights.
+        let marks_all = is_marked && !self.covered.steps.is_empty();
         let batch = PushBatch {
             marked_shards: if marks_all { MarkedShards::All } else { MarkedShards::None },
             clock: self.clock,

@@ -804,27 +804,28 @@ impl StepState {
             return Err(Error::usage("the step is void, because the loader has ended; drop it"));
         }
         self.observe(computation);
+        self.check_backup_workers()?;
         let coverage = self.backlog.push().inspect_err(|_| self.return_untrained())?;
         let (covered, known_samples) = self.take_covered();
         // Only the program knows the size of its own batches.
         let samples = if known_samples > 0 { known_samples } else { samples };
-        if covered.is_group || coverage.held > 0 {
-            self.warn_of_backup_workers();
-        }
         // A gradient shows that its variable is trained, even if another worker leaves it frozen.
         self.job.optimizers().declare_frozen(trained.map(|id| (id, false)))?;
         Ok(StepBatches { covered, samples, held: coverage.held })
     }
 
     /// Only the latest batch of a step that misses its round is trained again.
-    fn warn_of_backup_workers(&self) {
-        if self.job.session().state().view.consistency.backup_workers() > Some(0) {
-            self.job.warning_log().warn(
-                "backup workers",
-                "this loop accumulates gradients or fetches ahead, so a step that misses its round \
-                 loses batches; to train every batch, use no backup workers",
-            );
+    fn check_backup_workers(&self) -> Result<()> {
+        if !self.backlog.pushes_earlier_batches()
+            || self.job.session().state().view.consistency.backup_workers() <= Some(0)
+        {
+            return Ok(());
         }
+        Err(Error::usage(
+            "this loop accumulates gradients or fetches ahead, so a step that misses its round \
+             would lose batches; use a consistency mode without backup workers, such as `sync`, \
+             or take a step for each batch before the next one is fetched",
+        ))
     }
 
     /// Names the batches that the backlog has just counted as pushed, and returns their samples.

@@ -6,7 +6,9 @@ use downpour_core::hash::{mix64, salt};
 use downpour_core::id::ShardId;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::task_queue::{StreamPosition, TaskQueue};
-use downpour_model::properties::{INHERITED_POSITIONS, INHERITED_RUNS, STREAM_LISTS};
+use downpour_model::properties::{
+    FILE_CONTENTS, INHERITED_POSITIONS, INHERITED_RUNS, STREAM_LISTS,
+};
 use downpour_proto::v1;
 
 use crate::connection::Connection;
@@ -79,11 +81,12 @@ impl Positions {
             }
         }
         if repeats_rows {
-            tracing::warn!(
-                "{} was saved during a round in hybrid mode, so its tables get the batches of that \
-                 round a second time; to avoid that, warm-start from one saved after training",
+            return Err(Error::usage(format!(
+                "cannot warm-start from {}: it was saved during a round in hybrid mode, so its \
+                 tables would get the batches of that round twice; resume it, stop its workers and \
+                 save it again",
                 source.name()
-            );
+            )));
         }
         Ok(())
     }
@@ -100,6 +103,12 @@ pub(super) fn inherit(connection: &Connection, source: &SavedModel) -> Result<()
     }
     if let Some(lists) = STREAM_LISTS.get(&manifest.properties)? {
         connection.properties().set(STREAM_LISTS, Some(&lists))?;
+    }
+    let content = FILE_CONTENTS.saved_content(repository, manifest);
+    if let Some(content) = connection.cluster().block_on_interruptible(content)? {
+        connection
+            .properties()
+            .set_attached(&FILE_CONTENTS, Some(&FILE_CONTENTS.decode(&content)?))?;
     }
     let content = INHERITED_RUNS.saved_content(repository, manifest);
     let content = connection.cluster().block_on_interruptible(content)?;
