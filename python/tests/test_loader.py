@@ -83,7 +83,7 @@ def test_a_loader_makes_one_pass_over_a_directory_that_has_changed(job, tmp_path
 
 def test_a_loop_resumes_after_a_break_and_in_a_new_cluster(cluster, clicks, tmp_path, caplog):
     def run(cluster, steps):
-        with cluster.job("resumed", shards=2, checkpoints=tmp_path) as job:
+        with cluster.job("resumed", shards=2, checkpoints=tmp_path, fresh=False) as job:
             model, seen = Net(), []
             optimizer = job.optimizer(model)
             loader = job.loader(clicks, SCHEMA, 100, shuffle=False)
@@ -106,7 +106,7 @@ def test_a_loop_resumes_after_a_break_and_in_a_new_cluster(cluster, clicks, tmp_
 
 def test_a_finished_job_leaves_no_empty_progress_bar(cluster, clicks, capsys):
     for is_finished in (False, True):
-        with cluster.job("finished") as job:
+        with cluster.job("finished", fresh=False) as job:
             job.fit(Net(), clicks, SCHEMA, epochs=1, progress=True)
         # A bar that stays ends its line, and an erased one does not.
         assert ("]\n" not in capsys.readouterr().err) == is_finished
@@ -342,7 +342,7 @@ def test_evaluation_may_run_before_the_step_of_a_batch(job, clicks):
 
 @pytest.mark.parametrize(
     ("rows", "norm", "drop_last", "sizes"),
-    [(21, False, False, [20, 1]), (21, True, False, [20]), (25, False, True, [20])],
+    [(21, False, False, [20, 1]), (21, True, False, [20, 1]), (25, False, True, [20])],
 )
 def test_short_batches(job, tmp_path, rows, norm, drop_last, sizes):
     model, path = Net(norm), write_clicks(tmp_path / "short.parquet", rows)
