@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use downpour_checkpoint::migration::{self, Document, Versioned};
 use downpour_core::cluster::checkpoint::NetworkCheck;
 use downpour_engine::batch::{Selection, TableGradient};
 use downpour_engine::{
@@ -684,14 +685,14 @@ impl Job {
         self.0.wait(py, |shared| {
             // A loader that is closing holds the state until it has updated the passes.
             let _state = shared.state.lock();
-            Ok(serde_json::json!(*shared.passes.lock()).to_string())
+            Ok(serde_json::json!(Versioned::new(&*shared.passes.lock())).to_string())
         })
     }
 
     fn set_passes(&self, py: Python<'_>, passes: String) -> PyResult<()> {
         self.0.wait(py, move |shared| {
             let _state = shared.state.lock();
-            let saved = serde_json::from_str(&passes)
+            let saved = migration::read(Document::Loaders, passes.as_bytes())
                 .map_err(|error| usage(format!("state_dict is not that of a loader: {error}")))?;
             shared.passes.lock().load(saved);
             Ok(())

@@ -25,6 +25,7 @@ mod location;
 mod logging;
 mod metric_events;
 mod metrics;
+mod migration;
 mod pool;
 mod predict;
 mod program;
@@ -93,6 +94,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     downpour_core::setting::set_wording(wording::argument);
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
     module.add("ENCODING", downpour_features::schema::ENCODING)?;
+    module.add("FORMAT", downpour_checkpoint::migration::FORMAT)?;
     module.add("PADDING", downpour_engine::batch::PADDING_KEY.cast_signed())?;
     module.add_class::<cluster::Cluster>()?;
     module.add_class::<cluster::LocalCluster>()?;
@@ -146,6 +148,9 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(program::has_initializer, module)?)?;
     module.add_function(wrap_pyfunction!(program::loop_records, module)?)?;
     module.add_function(wrap_pyfunction!(program::set_loop_record, module)?)?;
+    module.add_function(wrap_pyfunction!(migration::check_format, module)?)?;
+    module.add_function(wrap_pyfunction!(migration::dense_layout, module)?)?;
+    module.add_function(wrap_pyfunction!(migration::relayout, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;
     module.add_function(wrap_pyfunction!(spec::option_defaults, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_length, module)?)?;

@@ -7,15 +7,24 @@ use downpour_proto::transport::group::PROTOCOL_VERSION;
 use super::command::{Command, Origin};
 use super::{Outcome, Rejection, State};
 
-/// Fails if a command or a snapshot may have fields that this coordinator does not know.
+/// The protocol of the release with format version 1. The release with format version 2 says 1.
+const FIRST_RELEASE: u32 = 2;
+
+/// Fails if a command or a snapshot may have fields that this coordinator would ignore or misread.
 pub(super) fn check_readable(version: u32) -> Result<(), Invalid> {
-    if version <= PROTOCOL_VERSION {
+    let problem = if version == FIRST_RELEASE {
+        "is that of format version 1, which this coordinator cannot read; upgrade all clients, \
+         start the coordinators on empty data directories, and restore each job with `psctl \
+         checkpoint restore`"
+            .into()
+    } else if version > PROTOCOL_VERSION {
+        format!(
+            "is {version}, but this coordinator knows only version {PROTOCOL_VERSION} and would \
+             ignore the settings of a newer release; upgrade the cluster before its clients"
+        )
+    } else {
         return Ok(());
-    }
-    let problem = format!(
-        "is {version}, but this coordinator knows only version {PROTOCOL_VERSION} and would ignore \
-         newer settings; upgrade the cluster before its clients"
-    );
+    };
     Err(Invalid::new("protocol_version", problem))
 }
 
@@ -101,9 +110,12 @@ mod tests {
 
     #[test]
     fn coordinator_refuses_newer_commands_and_snapshots() {
-        for (protocol_version, is_known) in
-            [(PROTOCOL_VERSION, true), (PROTOCOL_VERSION + 1, false)]
-        {
+        for (protocol_version, is_known) in [
+            (1, true),
+            (FIRST_RELEASE, false),
+            (PROTOCOL_VERSION, true),
+            (PROTOCOL_VERSION + 1, false),
+        ] {
             let delete = downpour_proto::v1::DeleteJobRequest { job: 1, ..Default::default() };
             let origin = Origin { protocol_version, ..Origin::default() };
             assert_eq!(Body::DeleteJob(delete).to_log(origin).is_ok(), is_known);

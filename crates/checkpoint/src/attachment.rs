@@ -20,6 +20,15 @@ impl Repository {
     /// # Errors
     /// Fails if the file is missing or damaged, or the store cannot be read.
     pub async fn attachment(&self, job: &str, name: AttachmentName) -> Result<Bytes, Error> {
+        match self.attachment_file(job, name).await {
+            Err(gone @ Error::Missing(_)) => {
+                Box::pin(self.inline_attachment(job, name)).await?.ok_or(gone)
+            }
+            read => read,
+        }
+    }
+
+    async fn attachment_file(&self, job: &str, name: AttachmentName) -> Result<Bytes, Error> {
         let object = self.attachment_object(job, name)?;
         let content = self.store().read(&object, name.bytes).await?;
         let object = self.store().full_name(&object);
@@ -53,7 +62,7 @@ impl Repository {
         chunks: &[Bytes],
     ) -> Result<(), Error> {
         let object = self.attachment_object(job, name)?;
-        match self.attachment(job, name).await {
+        match self.attachment_file(job, name).await {
             Err(Error::Missing(_)) => {}
             Err(error) if error.is_damage() => {
                 warn!(%error, "replacing a damaged attachment");

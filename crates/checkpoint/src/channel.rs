@@ -9,11 +9,12 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Error;
 use crate::history::History;
 use crate::manifest::Manifest;
+use crate::migration::{self, Document, Versioned};
 use crate::name::CheckpointName;
 use crate::repository::Repository;
-use crate::{Error, Malformed};
 
 /// The main channel. Any other one serves the same until it is set.
 pub const LIVE: &str = "live";
@@ -73,10 +74,16 @@ impl Repository {
     /// # Errors
     /// Fails if the store cannot be read or a channel's file is damaged.
     pub async fn channels(&self, job: &str) -> Result<BTreeMap<String, Channel>, Error> {
-        self.channels_among(job, &self.store().list_sizes(&self.job_dir(job)?).await?).await
+        let files = self.store().list_sizes(&self.job_dir(job)?).await?;
+        let mut channels = self.channels_among(job, &files).await?;
+        if !channels.contains_key(LIVE) {
+            let implied = Box::pin(self.implied_live_channel(job, &files)).await?;
+            channels.extend(implied.map(|channel| (LIVE.into(), channel)));
+        }
+        Ok(channels)
     }
 
-    /// Like [`Repository::channels`], given a listing of the job's directory.
+    /// Returns the channels that have a file in a listing of the job's directory.
     pub(crate) async fn channels_among(
         &self,
         job: &str,
@@ -88,9 +95,13 @@ impl Repository {
         for (name, revision) in revisions {
             let object = self.channel_object(job, name, revision)?;
             let json = self.store().read(&object, FILE_BYTES_MAX).await?;
-            let choice = serde_json::from_slice(&json).map_err(|error| {
-                let problem = format!("is damaged ({error}); delete this file, and set it again");
-                Malformed::new("channel", problem).in_object(self.store().full_name(&object))
+            let choice = migration::read(Document::Channel, &json).map_err(|mut bad| {
+                if !bad.is_intact {
+                    let cause = bad.problem;
+                    bad.problem =
+                        format!("is damaged ({cause}); delete this file, and set it again");
+                }
+                bad.in_object(self.store().full_name(&object))
             })?;
             channels.insert(name.into(), Channel { revision, choice });
         }
@@ -102,7 +113,8 @@ impl Repository {
     /// # Errors
     /// Fails with [`Error::Exists`] if another change was faster, or if the store fails.
     pub async fn set_channel(&self, job: &str, name: &str, channel: &Channel) -> Result<(), Error> {
-        let json = serde_json::to_vec(&channel.choice).expect("a choice always serializes to JSON");
+        let json = serde_json::to_vec(&Versioned::new(&channel.choice))
+            .expect("a choice always serializes to JSON");
         let object = self.channel_object(job, name, channel.revision)?;
         self.store().create(&object, json.len() as u64, io::Cursor::new(json)).await.map(drop)
     }
@@ -139,9 +151,12 @@ impl Repository {
         if files.keys().any(|file| parse_file(file).is_some_and(|(name, _)| name == LIVE)) {
             return Ok(());
         }
+        let implied = Box::pin(self.implied_live_channel(job, &files)).await?;
+        let saved = self.list(job).await?.into_iter().filter_map(|(_, manifest)| manifest.ok());
+        let implied = implied.into_iter().map(|channel| channel.choice.life);
+        let lives = Vec::from_iter(implied.chain(saved.map(|manifest| manifest.life)));
         let mut tried = BTreeSet::new();
-        for (_, manifest) in self.list(job).await? {
-            let Ok(Manifest { life, .. }) = manifest else { continue };
+        for life in lives {
             if tried.insert(life.clone())
                 && self.servable(job, &life, Manifest::is_whole).await?.is_some()
             {

@@ -9,9 +9,7 @@ use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use crate::Malformed;
-
-/// The format version of shard files and manifests. Other versions are rejected.
-pub const FORMAT: u32 = 1;
+use crate::migration::{self, Document, FORMAT};
 
 /// Maximum number of rejections stored in a file, across all sessions. Full windows for 65,536
 /// sessions would exceed the header size limit.
@@ -47,6 +45,8 @@ pub struct ShardHeader {
     /// The validated variables from `metadata`.
     variables: Vec<Variable>,
     rejections: usize,
+    /// The number of the format in the header's file.
+    pub(crate) format: u32,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -101,7 +101,7 @@ impl ShardHeader {
         }
         check_unique_names(&variables)?;
         let rejections = sessions.iter().map(|state| state.rejections.len()).sum();
-        Ok(ShardHeader { owner, metadata, sessions, variables, rejections })
+        Ok(ShardHeader { owner, metadata, sessions, variables, rejections, format: FORMAT })
     }
 
     /// Adds session states. Rejections beyond [`REJECTIONS_MAX`] are dropped. In a restored job
@@ -160,32 +160,17 @@ impl ShardHeader {
     /// # Errors
     /// Fails if a field is invalid.
     pub fn from_json(json: &str) -> Result<ShardHeader, Malformed> {
-        let text: HeaderJson = serde_json::from_str(json)
-            .map_err(|error| Malformed::new("__metadata__.downpour", error.to_string()))?;
-        check_format(text.format)?;
-        let HeaderJson { job, shards, seed, epoch, mut state, sessions, .. } = text;
+        let text: HeaderJson = migration::read(Document::ShardHeader, json.as_bytes())?;
+        let HeaderJson { format, job, shards, seed, epoch, mut state, sessions, .. } = text;
         if let Some(compressed) = &text.compressed_variables {
             state.variables = decompress(compressed)
                 .map_err(|error| Malformed::new("compressed_variables", error.to_string()))?;
         }
         let lsn_epoch = Lsn(state.lsn).epoch().0;
         check_range("epoch", epoch, lsn_epoch, lsn_epoch)?;
-        ShardHeader::new(
-            ShardIdentity { job, shard: ShardId(text.shard), shards, seed },
-            state,
-            sessions,
-        )
+        let owner = ShardIdentity { job, shard: ShardId(text.shard), shards, seed };
+        Ok(ShardHeader { format, ..ShardHeader::new(owner, state, sessions)? })
     }
-}
-
-pub(crate) fn check_format(format: u32) -> Result<(), Malformed> {
-    if format == FORMAT {
-        return Ok(());
-    }
-    let problem = format!(
-        "is {format}, but this version reads format {FORMAT}; use the version that wrote it"
-    );
-    Err(Malformed::new("format", problem))
 }
 
 pub(crate) fn check_unique_names(variables: &[Variable]) -> Result<(), Malformed> {

@@ -15,6 +15,8 @@
 //! fresh start. The ownership records define the [`history`] from which a resume or a model server
 //! takes its model.
 //!
+//! [`migration`] lifts the files of earlier releases to today's format.
+//!
 //! This crate does not depend on servers or coordinators, which decide when to take a checkpoint
 //! and from which snapshot.
 
@@ -31,6 +33,7 @@ pub mod head;
 pub mod history;
 pub mod layout;
 pub mod manifest;
+pub mod migration;
 pub mod name;
 pub mod ownership;
 mod progress;
@@ -99,6 +102,16 @@ pub enum Error {
         /// The property that names the attachment.
         property: String,
         /// What is wrong with its file, and the fix.
+        problem: String,
+    },
+    /// The file is intact, but this release cannot use it, as if a newer one has written it.
+    #[error("{object}: {field}: {problem}")]
+    Unsupported {
+        /// The file's name.
+        object: String,
+        /// The field that this release does not know.
+        field: String,
+        /// The cause and the fix.
         problem: String,
     },
     /// The checkpoint cannot be deleted because another one is based on it.
@@ -173,10 +186,12 @@ impl Error {
         matches!(self, Error::Store { problem, .. } if problem.kind == downpour_store::Kind::Full)
     }
 
-    /// Returns true if the store refuses this process, so that retrying will not help.
+    /// Returns true if the store refuses this process or its release, so that retrying will not
+    /// help.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
         matches!(self, Error::Store { problem, .. } if problem.is_permanent())
+            || matches!(self, Error::Unsupported { .. })
     }
 }
 
@@ -197,17 +212,28 @@ pub struct Malformed {
     pub field: String,
     /// The reason it is invalid.
     pub problem: String,
+    /// Whether the file is as its writer meant it. Such a file is never passed over or deleted.
+    pub is_intact: bool,
 }
 
 impl Malformed {
     /// Creates an error for `field`.
     pub fn new(field: impl Into<String>, problem: impl Into<String>) -> Self {
-        Malformed { field: field.into(), problem: problem.into() }
+        Malformed { field: field.into(), problem: problem.into(), is_intact: false }
     }
 
-    /// Converts this into an [`Error::Structure`] for the file `object`.
+    fn intact(self) -> Self {
+        Malformed { is_intact: true, ..self }
+    }
+
+    /// Converts this into an [`Error::Structure`] or [`Error::Unsupported`] for the file `object`.
     pub fn in_object(self, object: impl Into<String>) -> Error {
-        Error::Structure { object: object.into(), field: self.field, problem: self.problem }
+        let Malformed { field, problem, is_intact } = self;
+        let object = object.into();
+        if is_intact {
+            return Error::Unsupported { object, field, problem };
+        }
+        Error::Structure { object, field, problem }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The manifest, which lists the contents of a checkpoint.
 //!
 //! ```text
-//! {"crc32":"1f3c0a77","manifest":{"format":1,"checkpoint":"20261122T224110-…","job":{…},…}}
+//! {"crc32":"1f3c0a77","manifest":{"format":3,"checkpoint":"20261122T224110-…","job":{…},…}}
 //! ```
 //!
 //! The checksum covers the exact bytes of the `manifest` value.
@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::Malformed;
-use crate::head::{FORMAT, ShardHeader, check_format, check_unique_names};
+use crate::head::{ShardHeader, check_unique_names};
+use crate::migration::{self, Document, FORMAT};
 use crate::name::{CheckpointName, shard_object};
 
 /// Maximum number of base checkpoints in a chain. A restore reads every one of them.
@@ -38,6 +39,9 @@ pub const DESCRIPTION_PROPERTY: &str = "features/0";
 
 /// The key of the job property that names the attachment with the network of a Python model.
 pub const GRAPH_PROPERTY: &str = "graph";
+
+/// The text of a property whose attachment has become invalid.
+pub const WITHDRAWN: &str = "withdrawn";
 
 /// The key of the job property that names the session whose process group has newer dense weights
 /// than the servers. No checkpoint has it.
@@ -272,7 +276,7 @@ impl Manifest {
         format!("{{\"crc32\":\"{crc32:08x}\",\"manifest\":{text}}}\n").into_bytes()
     }
 
-    /// Parses and validates the output of [`Manifest::to_json`].
+    /// Parses and validates the output of [`Manifest::to_json`], also that of an earlier release.
     ///
     /// # Errors
     /// Fails if the checksum does not match or a field is invalid.
@@ -288,13 +292,17 @@ impl Manifest {
             return Err(Malformed::new("crc32", problem));
         }
         // The checksum matches, so a manifest that does not parse was written that way.
-        let text: ManifestJson = serde_json::from_str(envelope.manifest.get()).map_err(|error| {
+        let read = migration::read(Document::Manifest, envelope.manifest.get().as_bytes());
+        let text: ManifestJson = read.map_err(|bad| {
+            if bad.is_intact {
+                return bad;
+            }
             let problem = format!(
-                "was written by another version of Downpour ({error}); use the version that wrote it"
+                "was written by another version of Downpour ({}); use the version that wrote it",
+                bad.problem
             );
-            Malformed::new("manifest", problem)
+            Malformed::new(bad.field, problem).intact()
         })?;
-        check_format(text.format)?;
         let job = JobSpec::try_from(text.job)?;
         let variables = text.variables.into_iter().map(Variable::try_from);
         let variables = variables.collect::<Result<Vec<_>, _>>()?;

@@ -7,9 +7,11 @@
 
 use std::io;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::Manifest;
+use crate::migration::{self, Document, Versioned};
 use crate::name::{CheckpointName, ownership_epoch, ownership_object};
 use crate::repository::Repository;
 use crate::{Error, Malformed};
@@ -107,20 +109,29 @@ impl Repository {
     /// See [`Repository::newest_ownership`].
     pub async fn ownership(&self, job: &str, epoch: u64) -> Result<Option<Ownership>, Error> {
         let object = self.ownership_object(job, epoch)?;
-        let json = match self.store().read(&object, OWNERSHIP_BYTES_MAX).await {
-            Err(Error::Missing(_)) => return Ok(None),
-            json => json?,
-        };
-        let cause = match serde_json::from_slice::<Ownership>(&json) {
+        let Some(json) = self.stored_ownership(job, epoch).await? else { return Ok(None) };
+        let cause = match migration::read::<Ownership>(Document::Ownership, &json) {
             Ok(ownership) if ownership.epoch == epoch => return Ok(Some(ownership)),
             Ok(ownership) => format!("it has the epoch {}", ownership.epoch),
-            Err(error) => error.to_string(),
+            Err(bad) if bad.is_intact => return Err(bad.in_object(self.store().full_name(&object))),
+            Err(bad) => bad.problem,
         };
         let problem = format!(
             "is damaged ({cause}); delete this file, and restore a checkpoint by its name with \
              `psctl checkpoint restore`"
         );
         Err(Malformed::new("ownership", problem).in_object(self.store().full_name(&object)))
+    }
+
+    pub(crate) async fn stored_ownership(
+        &self,
+        job: &str,
+        epoch: u64,
+    ) -> Result<Option<Bytes>, Error> {
+        match self.store().read(&self.ownership_object(job, epoch)?, OWNERSHIP_BYTES_MAX).await {
+            Err(Error::Missing(_)) => Ok(None),
+            json => json.map(Some),
+        }
     }
 
     /// Returns the newest ownership up to `newest` that `accept` accepts.
@@ -195,8 +206,8 @@ impl Repository {
     }
 
     async fn create_ownership(&self, job: &str, ownership: Ownership) -> Result<Ownership, Error> {
-        let json =
-            serde_json::to_vec(&ownership).expect("an ownership record always serializes to JSON");
+        let json = serde_json::to_vec(&Versioned::new(&ownership))
+            .expect("an ownership record always serializes to JSON");
         let object = self.ownership_object(job, ownership.epoch)?;
         self.store().create(&object, json.len() as u64, io::Cursor::new(json)).await?;
         Ok(ownership)

@@ -54,8 +54,8 @@ pub struct ShardReader {
     blocks: u64,
     stage: Stage,
     scope: Scope,
-    /// The offset of the checksums of the scopes.
-    checksums_start: u64,
+    /// The offset of the checksums of the scopes. Not every file of format version 1 has them.
+    checksums_start: Option<u64>,
 }
 
 /// The reason that reading stopped.
@@ -178,6 +178,10 @@ impl ShardReader {
         &self.header
     }
 
+    pub(crate) fn header_mut(&mut self) -> &mut ShardHeader {
+        &mut self.header
+    }
+
     /// Returns the number of rows and the number of blocks in the file.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
@@ -208,10 +212,9 @@ impl ShardReader {
                 if piece.is_some() {
                     return Ok(piece);
                 }
-                if self.scope == Scope::All {
-                    self.input.verify()?;
-                } else {
-                    self.input.verify_partly(self.checksums_start + 4 * self.scope as u64)?;
+                match self.checksums_start.filter(|_| self.scope != Scope::All) {
+                    Some(start) => self.input.verify_partly(start + 4 * self.scope as u64)?,
+                    None => self.input.verify()?,
                 }
                 self.stage = Stage::End;
                 Ok(Some(Chunk::End(v1::SnapshotEnd { rows: self.rows, blocks: self.blocks })))
@@ -356,7 +359,7 @@ fn shape<'a>(head: &'a ShardHeader, tensors: &Tensors) -> &'a Shape {
     &head.variables()[tensors.index].spec.shape
 }
 
-fn read_header(input: &mut Download) -> Result<(ShardHeader, Vec<Tensors>, u64), Fault> {
+fn read_header(input: &mut Download) -> Result<(ShardHeader, Vec<Tensors>, Option<u64>), Fault> {
     let bytes = input.size();
     let length = tensor_bytes::keys(&input.read(0, bytes.min(8) as usize)?).next();
     let length = length.ok_or_else(|| Malformed::new("header", "is missing"))?;
@@ -402,9 +405,12 @@ fn read_header(input: &mut Download) -> Result<(ShardHeader, Vec<Tensors>, u64),
             left.push(Tensors { index, entry_count: lines, values, starts, unread_keys });
         }
     }
-    let checksums = take_tensor(&checksums_column(), &mut Some(2), &mut entries)?;
-    let checksums_start = checksums.data_offsets[0].saturating_add(8 + length);
-    offsets.push(checksums.data_offsets);
+    let mut checksums_start = None;
+    if head.format > 1 || entries.contains_key(&checksums_column().name) {
+        let checksums = take_tensor(&checksums_column(), &mut Some(2), &mut entries)?;
+        checksums_start = Some(checksums.data_offsets[0].saturating_add(8 + length));
+        offsets.push(checksums.data_offsets);
+    }
     if let Some((name, _)) = entries.first_key_value() {
         return Err(Malformed::new(name, "does not belong to any variable in the file").into());
     }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use bytes::Bytes;
 use downpour_core::id::{Lsn, ShardId};
 use downpour_core::model::spec::Shape;
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
@@ -15,6 +16,7 @@ use tracing::warn;
 use crate::history::History;
 use crate::layout::Scope;
 use crate::manifest::{Manifest, ShardEntry};
+use crate::migration::version_1;
 use crate::name::{
     CheckpointName, DELETED, MANIFEST, is_shard_object, job_dir_name, job_from_dir_name,
 };
@@ -117,7 +119,8 @@ impl Repository {
     /// in its entry.
     ///
     /// # Errors
-    /// Fails if the store cannot be read.
+    /// Fails if the store cannot be read, or if a newer release has written a checkpoint. Nothing
+    /// is deleted then, because that checkpoint may need any other file.
     pub async fn list(
         &self,
         job: &str,
@@ -133,7 +136,7 @@ impl Repository {
         while let Some((name, manifest)) = manifests.next().await {
             match manifest {
                 Err(Error::Missing(_)) => {}
-                Err(error @ (Error::Store { .. } | Error::Io { .. })) => return Err(error),
+                Err(error) if !error.is_damage() => return Err(error),
                 manifest => listed.push((name, manifest)),
             }
         }
@@ -162,13 +165,21 @@ impl Repository {
         self.store.exists(&self.object(job, name, DELETED)?).await
     }
 
+    pub(crate) async fn stored_manifest(
+        &self,
+        job: &str,
+        name: &CheckpointName,
+    ) -> Result<Bytes, Error> {
+        self.store.read(&self.object(job, name, MANIFEST)?, MANIFEST_BYTES_MAX).await
+    }
+
     pub(crate) async fn manifest_even_if_marked(
         &self,
         job: &str,
         name: &CheckpointName,
     ) -> Result<Manifest, Error> {
         let object = self.object(job, name, MANIFEST)?;
-        let text = self.store.read(&object, MANIFEST_BYTES_MAX).await?;
+        let text = self.stored_manifest(job, name).await?;
         let bad = |bad: Malformed| bad.in_object(self.store.full_name(&object));
         let manifest = Manifest::from_json(&text).map_err(bad)?;
         if manifest.checkpoint != *name || manifest.job.name != job {
@@ -419,7 +430,8 @@ impl Repository {
             _ => self.store.download(&object, expected).await?,
         };
         let name = self.store.full_name(&object);
-        let reader = blocking(name.clone(), move || ShardReader::open(file)).await?;
+        let mut reader = blocking(name.clone(), move || ShardReader::open(file)).await?;
+        version_1::count_progress(reader.header_mut(), manifest);
         if let Err(bad) = manifest.check_header(shard, reader.header()) {
             blocking(name.clone(), move || reader.verify_checksum()).await?;
             return Err(bad.in_object(name));

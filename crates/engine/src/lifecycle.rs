@@ -4,6 +4,7 @@
 mod best;
 mod builder;
 mod checkpoints;
+mod relayout;
 mod replacement;
 mod restore;
 mod saved;

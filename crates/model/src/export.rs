@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE};
+use downpour_checkpoint::migration::{self, Document};
 use downpour_checkpoint::store::{Access, Location, Store, Stored};
 use downpour_core::model::spec::DIM_MAX;
 use downpour_core::model::tensor_bytes::floats;
@@ -350,10 +351,13 @@ fn parse_features(text: &[u8]) -> std::result::Result<Features, String> {
     let unreadable = |problem: &dyn std::fmt::Display| {
         format!("{problem}; export the model again with this version")
     };
-    let version: Version = serde_json::from_slice(text).map_err(|error| unreadable(&error))?;
+    let refused = |bad: downpour_checkpoint::Malformed| {
+        if bad.is_intact { bad.to_string() } else { unreadable(&bad.problem) }
+    };
+    let version: Version = migration::read(Document::Export, text).map_err(refused)?;
     check_encoding(version.encoding.unwrap_or(1))
         .map_err(|problem| problem + "; train the model again")?;
-    let features: Features = serde_json::from_slice(text).map_err(|error| unreadable(&error))?;
+    let features: Features = migration::read(Document::Export, text).map_err(refused)?;
     if !features.files.contains_key(DENSE_FILE) {
         return Err(unreadable(&format!("`files` lacks {DENSE_FILE}")));
     }

@@ -15,9 +15,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
 
+pub use downpour_checkpoint::manifest::WITHDRAWN;
 use downpour_checkpoint::manifest::{
     BEST_PROPERTY, DENSE_HOLDER_PROPERTY, DESCRIPTION_PROPERTY, GRAPH_PROPERTY, Manifest,
 };
+use downpour_checkpoint::migration::{self, Document, version_1};
 use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::cluster::checkpoint::NetworkCheck;
@@ -39,7 +41,7 @@ pub static DESCRIPTION: Property<ModelSpec> = Property::json(DESCRIPTION_PROPERT
 /// its export.
 pub static GRAPH: Attached<Graph> = Attached {
     key: GRAPH_PROPERTY,
-    decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
+    decode: |content| migration::read(Document::Graph, content).map_err(|bad| bad.problem),
     encode: |graph| serde_json::to_vec(graph).expect("a graph serializes to JSON"),
 };
 /// The state of the optimizers with which the workers train the dense weights that they own. Only
@@ -76,8 +78,11 @@ pub static INHERITED_RUNS: Attached<InheritedRuns> = Attached {
     encode: |runs| serde_json::to_vec(runs).expect("runs serialize to JSON"),
 };
 /// The files that the current run started with.
-pub static RUN_FILES: Attached<FileIds> =
-    Attached { key: "run-files", decode: FileIds::from_bytes, encode: FileIds::to_bytes };
+pub static RUN_FILES: Attached<FileIds> = Attached {
+    key: "run-files",
+    decode: |content| FileIds::from_bytes(&version_1::file_ids(content)),
+    encode: FileIds::to_bytes,
+};
 /// What the files of the latest runs held, oldest first. A data ID covers only the ends of a file.
 pub static FILE_CONTENTS: Attached<Vec<TrainedContents>> = Attached {
     key: "file-contents",
@@ -104,9 +109,6 @@ pub static LIST_LENGTH: Property<f64> = Property::plain("list-length");
 pub static LOOP_RECORDS: Property<BTreeMap<String, String>> = Property::json("loop-records");
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Property<u64> = Property::plain("last-import");
-
-/// The text of an [`Attached`] property whose value has become invalid.
-pub const WITHDRAWN: &str = "withdrawn";
 
 /// A property whose text stands for a `T`.
 pub struct Property<T> {

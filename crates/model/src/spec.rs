@@ -50,16 +50,28 @@ pub enum Kind {
     Logistic,
     /// A linear model, pairwise interactions and an MLP.
     DeepFm,
+    /// A linear model and an MLP, in a checkpoint of format version 1. No worker trains it.
+    WideDeep,
+    /// User and item embeddings, in a checkpoint of format version 1. No worker trains it.
+    MatrixFactorization,
 }
 
 impl Kind {
-    /// All models, with their names and one-line descriptions.
+    /// The models that a worker trains, with their names and one-line descriptions.
     pub const ALL: [(Kind, &'static str, &'static str); 2] = [
         (Kind::Logistic, "lr", "logistic regression: one weight per key and per dense feature"),
         (Kind::DeepFm, "deepfm", "DeepFM: a factorization machine plus a multilayer perceptron"),
     ];
 
-    /// Looks up a model by name.
+    /// The models that only score, and their names.
+    const RETIRED: [(Kind, &'static str, &'static str); 2] =
+        [(Kind::WideDeep, "wide-deep", ""), (Kind::MatrixFactorization, "mf-bpr", "")];
+
+    fn stored() -> impl Iterator<Item = (Kind, &'static str)> {
+        Self::ALL.into_iter().chain(Self::RETIRED).map(|(kind, name, _)| (kind, name))
+    }
+
+    /// Looks up a model that a worker trains.
     ///
     /// # Errors
     /// Fails with a message that lists the known names.
@@ -74,7 +86,7 @@ impl Kind {
     /// Returns the model's name, such as `deepfm`.
     #[must_use]
     pub fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(kind, ..)| *kind == self).map_or("", |(_, name, _)| name)
+        Self::stored().find(|(kind, _)| *kind == self).map_or("", |(_, name)| name)
     }
 
     /// Returns the row width that this model needs for a table whose schema dimension is `dim`.
@@ -82,7 +94,8 @@ impl Kind {
     pub fn table_dim(self, dim: u32) -> u32 {
         match self {
             Kind::Logistic => 1,
-            Kind::DeepFm => dim + 1,
+            Kind::DeepFm | Kind::WideDeep => dim + 1,
+            Kind::MatrixFactorization => dim,
         }
     }
 }
@@ -122,8 +135,13 @@ impl ModelSpec {
     #[must_use]
     pub fn new(network: Option<Network>, schema: Option<Schema>) -> Self {
         let signature = match (&network, &schema) {
-            (Some(Network::BuiltIn(_)), Some(schema)) => {
-                Signature::ranker(schema, OutputKind::Logits)
+            (Some(Network::BuiltIn(built_in)), Some(schema)) => {
+                match (built_in.kind, schema.features()) {
+                    (Kind::MatrixFactorization, [user, item, ..]) => {
+                        Signature::retriever(schema, &[&user.name], &[&item.name])
+                    }
+                    _ => Signature::ranker(schema, OutputKind::Logits),
+                }
             }
             _ => Signature::default(),
         };
@@ -177,8 +195,10 @@ impl ModelSpec {
         self.network.as_ref()?;
         let dim = match self.kind() {
             Some(Kind::Logistic) => 0,
-            Some(Kind::DeepFm) => *self.schema.as_ref()?.tables().ok()?.get(table)?,
-            None => width,
+            Some(Kind::DeepFm | Kind::WideDeep) => {
+                *self.schema.as_ref()?.tables().ok()?.get(table)?
+            }
+            Some(Kind::MatrixFactorization) | None => width,
         };
         Some((width.checked_sub(dim)?, dim))
     }
@@ -220,8 +240,8 @@ impl TryFrom<Json> for ModelSpec {
     fn try_from(json: Json) -> Result<Self, String> {
         let Json { encoding, model, options, schema, check, signature } = json;
         check_encoding(encoding.unwrap_or(1))?;
-        let network = |name: String| match (Kind::named(&name), options) {
-            (Ok(kind), Some(options)) => Network::BuiltIn(BuiltIn { kind, options, check }),
+        let network = |name: String| match (Kind::stored().find(|(_, own)| *own == name), options) {
+            (Some((kind, _)), Some(options)) => Network::BuiltIn(BuiltIn { kind, options, check }),
             _ => Network::Custom(name),
         };
         let network = model.filter(|name| !name.is_empty()).map(network);

@@ -31,7 +31,10 @@ pub fn graph(model: &ModelSpec, weights: &BTreeMap<String, Vec<u64>>) -> Option<
         proto: GraphProto { name: kind.name().into(), ..GraphProto::default() },
         graph: Graph { check: check.clone(), ..Graph::default() },
     };
-    builder.predictor(*kind, schema, &model.signature)?;
+    match kind {
+        Kind::MatrixFactorization => builder.factorization(schema.features())?,
+        _ => builder.predictor(*kind, schema, &model.signature)?,
+    }
     let Builder { proto, graph, .. } = builder;
     (graph.weights.len() == weights.len()).then(|| Graph { template: proto.into_model(), ..graph })
 }
@@ -45,6 +48,32 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
+    fn factorization(&mut self, features: &[Feature]) -> Option<()> {
+        let [user, item, ..] = features else { return None };
+        let dim = (user.dim == item.dim).then_some(user.dim as usize)?;
+        let user = self.rows("rows.user", std::slice::from_ref(user), dim);
+        let item = self.rows("rows.item", std::slice::from_ref(item), dim);
+        let products = self.op("Mul", &[&user, &item]);
+        let axes = self.integers(&[1]);
+        let score = self.op("ReduceSum", &[&products, &axes]);
+        for (name, value, width) in [("score", score, 1), ("user", user, dim), ("item", item, dim)]
+        {
+            self.output(name, &value, width);
+            self.graph.predictions.push(Output {
+                name: name.into(),
+                output: name.into(),
+                start: 0,
+                width,
+                sigmoid: false,
+                softmax: false,
+                classes: Vec::new(),
+                negative_sampling_rate: None,
+                optional: name != "score",
+            });
+        }
+        Some(())
+    }
+
     fn predictor(&mut self, kind: Kind, schema: &Schema, signature: &Signature) -> Option<()> {
         let features = schema.features();
         let count = schema.numbers().len();
@@ -55,7 +84,7 @@ impl Builder<'_> {
         let dim = |feature: &Feature| if kind == Kind::Logistic { 0 } else { feature.dim as usize };
         let row = |feature| (0..=dim(feature)).map(|at| at == 0);
         let is_linear = Vec::from_iter(features.iter().flat_map(row));
-        let rows = (!features.is_empty()).then(|| self.rows(features, is_linear.len()));
+        let rows = (!features.is_empty()).then(|| self.rows("rows", features, is_linear.len()));
         let numbers =
             (count > 0).then(|| self.input("numbers", count, Source::Numbers { range: None }));
         // If the objectives differ, only the binary labels receive the terms of the keys.
@@ -65,8 +94,8 @@ impl Builder<'_> {
             Kind::Logistic if labels == 1 && is_linear.len() + count > 0 => {
                 self.weight("bias", &[])?
             }
-            Kind::Logistic => return None,
-            Kind::DeepFm => {
+            Kind::Logistic | Kind::MatrixFactorization => return None,
+            Kind::DeepFm | Kind::WideDeep => {
                 self.mlp(rows.as_ref()?, &is_linear, numbers.as_deref(), count, labels)?
             }
         };
@@ -78,12 +107,12 @@ impl Builder<'_> {
             let factors = Vec::from_iter(is_linear.iter().map(|&linear| f32::from(linear)));
             sum = self.add_term(rows, &factors, &shared, &sum);
         }
-        if let Some(numbers) = &numbers {
+        if let (Some(numbers), Kind::Logistic | Kind::DeepFm) = (&numbers, kind) {
             let weight = match kind {
                 Kind::Logistic => {
                     self.weight("numbers", &[count]).map(|vector| self.column(&vector))?
                 }
-                Kind::DeepFm => self.weight("numbers", &[count, labels])?,
+                _ => self.weight("numbers", &[count, labels])?,
             };
             sum = self.op("Gemm", &[numbers, &weight, &sum]);
         }
@@ -223,7 +252,7 @@ impl Builder<'_> {
         })
     }
 
-    fn rows(&mut self, features: &[Feature], width: usize) -> String {
+    fn rows(&mut self, name: &str, features: &[Feature], width: usize) -> String {
         let part = |feature: &Feature| Part {
             table: feature.table.clone(),
             features: Some(vec![feature.name.clone()]),
@@ -231,7 +260,7 @@ impl Builder<'_> {
             weighted: true,
             padding: None,
         };
-        self.input("rows", width, Source::Rows { parts: features.iter().map(part).collect() })
+        self.input(name, width, Source::Rows { parts: features.iter().map(part).collect() })
     }
 
     fn input(&mut self, name: &str, width: usize, source: Source) -> String {

@@ -304,6 +304,7 @@ fn plan_tables(manifest: &Manifest, plan: &mut Plan) -> BTreeMap<String, TableIn
         let info = TableInfo {
             file: if plan.parts == 1 { planned.file() } else { String::new() },
             part_salt: Some(planned.salt),
+            bf16: false,
             rows: 0,
             dim: table.dim as usize,
             salt: salt(&spec.name),

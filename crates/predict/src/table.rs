@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use downpour_core::model::init::{Init, Initializer, NormalSamples};
 use downpour_core::model::optimizer::Projection;
+use downpour_core::model::row_format::{from_bf16, to_bf16};
 use downpour_core::routing::shard_of;
 use downpour_core::simd::prefetch::prefetch;
 use downpour_model::export::{Export, Features, TableFile};
@@ -94,6 +95,7 @@ pub(crate) type Holds = Arc<dyn Fn(u64) -> bool + Send + Sync>;
 pub(crate) struct Table {
     pub(crate) name: String,
     pub(crate) dim: usize,
+    bf16: bool,
     /// `None` if unseen keys get zeros.
     initializer: Option<Initializer>,
     pub(crate) projection: Option<Projection>,
@@ -148,6 +150,7 @@ impl Table {
             name: name.into(),
             index,
             dim: info.dim,
+            bf16: info.bf16,
             initializer: (features.unseen == Unseen::Initial)
                 .then(|| Initializer::new(init, features.seed, info.salt)),
             projection,
@@ -261,6 +264,9 @@ impl Table {
         }
         if let Some(projection) = &self.projection {
             projection.apply(out);
+        }
+        if self.bf16 {
+            out.iter_mut().for_each(|x| *x = from_bf16(to_bf16(*x)));
         }
     }
 

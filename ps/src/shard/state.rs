@@ -481,7 +481,9 @@ impl ShardState {
     ) -> bool {
         let known = self.variables.iter().zip(&variables);
         let same = known.into_iter().all(|(local, (variable, _))| {
-            *local.variable == *variable || redefine::is_revision(&local.variable, variable)
+            *local.variable == *variable
+                || redefine::is_revision(&local.variable, variable)
+                || redefine::is_relayout(&local.variable, variable)
         });
         if !same || variables.len() < self.variables.len() {
             return false;

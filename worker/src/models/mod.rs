@@ -197,6 +197,13 @@ fn network(
     Ok(match kind {
         Kind::Logistic => Box::new(Logistic::new(&root, inputs)?),
         Kind::DeepFm => Box::new(DeepFm::new(&root, inputs, options)?),
+        Kind::WideDeep | Kind::MatrixFactorization => {
+            return Err(Error::usage(format!(
+                "the model {} only scores; to train on from its rows, use {} in a new job",
+                kind.name(),
+                Setting::WarmStart
+            )));
+        }
     })
 }
 

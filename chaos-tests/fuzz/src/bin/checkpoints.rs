@@ -114,11 +114,11 @@ fn parts(file: &[u8]) -> Vec<u8> {
     [format!("\0{header}\0{}\0", &index.to_string()[1..]).as_bytes(), tensors].concat()
 }
 
-/// Returns a checkpoint of format 1, and a new shard file for each model.
+/// Returns a checkpoint of format 2, and a new shard file for each model.
 fn seeds() -> Vec<Vec<u8>> {
     let read = |name: &str| {
         let fixtures =
-            concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/psctl/tests/fixtures/format-1");
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/psctl/tests/fixtures/format-2");
         let path = format!("{fixtures}/checkpoints/adult/20270103T111028-697-9ac61d5c/{name}");
         std::fs::read(path).expect("the fixture exists")
     };

@@ -6,6 +6,7 @@ use downpour_checkpoint::chain::{ChainReader, Rows};
 use downpour_checkpoint::export::dense_file;
 use downpour_checkpoint::layout::Scope;
 use downpour_checkpoint::manifest::Manifest;
+use downpour_checkpoint::migration::FORMAT;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::read::ShardReader;
 use downpour_checkpoint::repository::{Repository, chain_files};
@@ -115,9 +116,12 @@ fn malformed_file_is_rejected_with_the_field_name() {
         "data.0/keys",
         "keys of another shard"
     );
-    assert_eq!(rejected(r#"\"format\":1"#, r#"\"format\":9"#), "format");
     assert_eq!(rejected("\"__metadata__\"", "\"_-metadata__\""), "__metadata__");
     assert_eq!(rejected(r#"\"newer_than\":0"#, r#"\"newer_than\":x"#), "__metadata__.downpour");
+    let newer = text.replacen(&format!(r#"\"format\":{FORMAT}"#), r#"\"format\":9"#, 1);
+    let newer = [&file[..8], newer.as_bytes(), &file[8 + length..]].concat();
+    let opened = ShardReader::from_bytes("f", newer);
+    assert!(matches!(opened, Err(Error::Unsupported { field, .. }) if field == "format"));
     for length_kept in [0, 4, 8, 100, length, file.len() - 1] {
         let opened = ShardReader::from_bytes("f", file[..length_kept].to_vec());
         assert!(matches!(opened, Err(Error::Structure { .. })), "{length_kept}");

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
+use downpour_checkpoint::migration::Versioned;
 use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::Projection;
 use downpour_core::model::spec::Variable;
@@ -158,6 +159,9 @@ pub struct TableInfo {
     pub salt: u64,
     /// The initializer.
     pub init: InitInfo,
+    /// Whether a reader rounds every row to bfloat16. Only format version 1 sets this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub bf16: bool,
     /// Whether the model computes IDs from these rows, which are then neither rounded nor dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub decides_ids: bool,
@@ -245,7 +249,8 @@ impl Features {
             #[serde(flatten)]
             inputs: Option<Inputs<'a>>,
         }
-        Described { features: self, inputs: self.model.schema.as_ref().map(Inputs::new) }
+        let inputs = self.model.schema.as_ref().map(Inputs::new);
+        Versioned::new(Described { features: self, inputs })
     }
 }
 

@@ -67,11 +67,20 @@ fn list_fails_for_a_job_without_checkpoints() {
     assert!(stderr.contains("no checkpoints found for job \"nobody\""), "{stderr}");
 }
 
-/// The fixture holds a full and an incremental checkpoint of a synchronous job, and the weights
-/// of their export. From the first release on it must stay readable, so never regenerate it then.
 #[test]
 fn format_1_checkpoints_still_restore() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/format-1");
+    check_fixture("format-1");
+}
+
+#[test]
+fn format_2_checkpoints_still_restore() {
+    check_fixture("format-2");
+}
+
+/// A fixture holds a full and an incremental checkpoint of a synchronous job, and the weights of
+/// their export.
+fn check_fixture(name: &str) {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name);
     let cluster = LocalCluster::start(Options { coordinators: 1, ..Options::default() }).unwrap();
     let dir = tempfile::tempdir().expect("directory");
     let run = |line: &str, location: &Path| {

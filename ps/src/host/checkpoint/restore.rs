@@ -107,8 +107,8 @@ fn severity(error: &anyhow::Error) -> Severity {
 /// that only this machine lacks the directory, which may be mounted soon.
 fn is_damaged(error: &anyhow::Error) -> bool {
     let is_access_error = |error: &downpour_checkpoint::Error| {
-        use downpour_checkpoint::Error::{Io, Missing, Store};
-        matches!(error, Missing(_) | Store { .. } | Io { .. })
+        use downpour_checkpoint::Error::{Io, Missing, Store, Unsupported};
+        matches!(error, Missing(_) | Store { .. } | Io { .. } | Unsupported { .. })
     };
     let is_transient = |cause: &(dyn Error + 'static)| {
         cause.downcast_ref().is_some_and(is_access_error)

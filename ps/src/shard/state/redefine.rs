@@ -78,3 +78,12 @@ impl ShardState {
 pub(super) fn is_revision(known: &Variable, later: &Variable) -> bool {
     known.history.revision < later.history.revision && known.is_same_variable(later)
 }
+
+/// Returns true if a checkpoint replaces all blocks of a dense variable by those of another shape
+/// (docs/reference/checkpoint-format.md).
+pub(super) fn is_relayout(known: &Variable, later: &Variable) -> bool {
+    use downpour_core::model::spec::Shape::Dense;
+    matches!((&known.spec.shape, &later.spec.shape), (Dense(_), Dense(_)))
+        && known.spec.name == later.spec.name
+        && known.history.revision < later.history.reset_revision
+}
