@@ -15,11 +15,15 @@ Their peers train on the same events. `SASRec-128x16` has batches of 128 and 16 
 In `overlap`, one worker trains on the CUDA stub of the tests, where each step misses the one before
 it, as on a busy GPU. The part `serial` is the same with a pipeline depth of 1.
 
-Targets: the missed step of `overlap` costs at most 0.002 of AUC. With 32 workers on Census-Income,
-the calibration of DeepFM's checkpoints stays between 0.87 and 1.13. TwoTower has 97% of the recall
-of EASE on pairs. Both retrievers match popularity on the timed log, and have 1.2 times its recall
-on the drifting one. SASRec has a recall@10 of 0.18 on sequences, and on a quarter of the users 90%
-of that of the better run with given epochs and batches.
+In `compression`, each seed trains with and without compression. The figures are the mean without
+it, the mean change with it, and the standard error of that change.
+
+Targets: compression costs at most 0.002 of AUC or 2% of recall, or less than two standard errors
+over five seeds. The missed step of `overlap` costs at most 0.002 of AUC. With 32 workers on Census-
+Income, the calibration of DeepFM's checkpoints stays between 0.87 and 1.13. TwoTower has 97% of the
+recall of EASE on pairs. Both retrievers match popularity on the timed log, and have 1.2 times its
+recall on the drifting one. SASRec has a recall@10 of 0.18 on sequences, and on a quarter of the
+users 90% of that of the better run with given epochs and batches.
 """
 
 import fnmatch
@@ -48,6 +52,7 @@ import downpour
 SLEEP = 0.012
 #: The parts that train on the stub.
 PIPELINE_DEPTHS = {"serial": 1, "overlap": 3}
+RANKING_EPOCHS = (("clicks", 2), ("census", 1), ("adult", 3))
 METRICS = ["auc", "logloss", "calibration", "recall@10", "recall@20"]
 MODELS = {
     "DeepFM": downpour.models.DeepFM,
@@ -76,6 +81,7 @@ class Case:
     batch_size: int | None = None
     workers: int = 1
     seed: int = 0
+    compression: str = "off"
 
     @property
     def name(self):
@@ -94,7 +100,7 @@ class Case:
 
 
 def cases():
-    for task, epochs in (("clicks", 2), ("census", 1), ("adult", 3)):
+    for task, epochs in RANKING_EPOCHS:
         for model in ("DeepFM", "DCNv2", "DLRM", "LightGBM"):
             yield Case("defaults", task, model, epochs)
     for task, model in itertools.product(["pairs", "generated-pairs"], ["TwoTower", "implicit"]):
@@ -119,6 +125,8 @@ def cases():
     yield from (Case("workers", "clicks", "DeepFM-Muon", 4, 256, count) for count in (1, 4))
     for part, model in itertools.product(PIPELINE_DEPTHS, ["DeepFM", "DCNv2"]):
         yield Case(part, "clicks", model, 2, 1024)
+    yield from (Case("compression", task, "DeepFM", epochs) for task, epochs in RANKING_EPOCHS)
+    yield from (Case("compression", task, "TwoTower", 3) for task in ("pairs", "generated-pairs"))
     # Each of 16 workers takes about 50 steps.
     for settings in (
         ("pairs", "TwoTower", 3, 300),
@@ -146,7 +154,7 @@ def muon(model):
 def work(index, address, case, schema, directory):
     """Trains a new model as one of the job's workers, and returns its staleness."""
     sleep = SLEEP * case.workers if case.workers > 1 else 0
-    options = {"shards": 2, "seed": case.seed, "worker": index}
+    options = {"shards": 2, "seed": case.seed, "worker": index, "compression": case.compression}
     with downpour.connect(address) as cluster, cluster.job("quality", **options) as job:
         ready.wait()
         torch.manual_seed(case.seed)
@@ -238,11 +246,20 @@ def score_baseline(case, schema, directory):
     return baselines.recalls(baselines.MODELS[case.model], seen, test, cutoffs=(10, 20))
 
 
+def score_compression(case, schema, directory):
+    off = score_downpour(case, schema, directory)
+    on = score_downpour(replace(case, compression="on"), schema, directory)
+    metric = "auc" if "auc" in off else "recall@20"
+    return {metric: off[metric], "change": on[metric] - off[metric]}
+
+
 def measure(case, seeds, schema, directory):
     """Returns the mean scores over the seeds."""
     peers = {"LightGBM": score_lightgbm, "implicit": score_implicit}
     peers |= dict.fromkeys(baselines.MODELS, score_baseline)
-    score = peers.get(case.model, score_downpour)
+    score = peers.get(
+        case.model, score_compression if case.part == "compression" else score_downpour
+    )
     is_seeded = case.task in tasks.SEEDED_TASKS
     is_deterministic = case.model in baselines.MODELS and not is_seeded
     runs = []
@@ -251,7 +268,10 @@ def measure(case, seeds, schema, directory):
             tasks.write(case.task, directory, seed)
         runs.append(score(replace(case, seed=seed), schema, directory))
         common.print_progress(f"{case.name}, seed {seed}", runs[-1])
-    return common.summarize(runs, np.mean)
+    report = common.summarize(runs, np.mean)
+    if case.part == "compression" and seeds > 1:
+        report["standard_error"] = np.std([run["change"] for run in runs], ddof=1) / seeds**0.5
+    return report
 
 
 def main():
