@@ -90,6 +90,7 @@ class Prepared:
 
     Raises:
         NotFoundError: `prepare` has not written `directory`.
+        UsageError: A newer release of Downpour has written it.
 
     Examples:
         >>> log = {"user": [1, 1, 1], "item": ["pen", "ink", "pad"], "time": [10, 20, 30]}
@@ -104,6 +105,7 @@ class Prepared:
             description = json.loads((root / _DESCRIPTION).read_text())
         except (FileNotFoundError, NotADirectoryError):
             raise NotFoundError(f"{root} has no prepared log; call `prepare` first") from None
+        _native.check_format(str(root / _DESCRIPTION), description.get("format", 1))
         self.train = root / "train.parquet"
         self.validation = root / "validation.parquet"
         self.test = root / "test.parquet"
@@ -211,7 +213,11 @@ def prepare(
                 _write(database, output, task, history, lists, negatives, seed)
         except duckdb.Error as error:
             raise DataError(f"log: {error}") from None
-        description = {"schema": Schema(schema).to_dict(), "counts": counts}
+        description = {
+            "format": _native.FORMAT,
+            "schema": Schema(schema).to_dict(),
+            "counts": counts,
+        }
         (output / _DESCRIPTION).write_text(json.dumps(description, indent=2))
         output.rename(target)
     fate = "kept" if keep_repeats else "left out; see `keep_repeats`"

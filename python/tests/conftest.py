@@ -43,6 +43,7 @@ _SLOW_FILES = {
     "test_serve.py",
     "test_signature.py",
     "test_streams.py",
+    "test_upgrade.py",
 }
 
 

@@ -1,6 +1,6 @@
-"""Checks that the checkpoints and exports of earlier releases still give the same scores.
+"""Checks that the small fixtures of each stored format still give the same scores.
 
-As a program, this file writes the fixtures of the installed version. Never change older ones.
+As a program, this file writes those of the installed format. Never change older ones.
 """
 
 import itertools
@@ -18,11 +18,12 @@ import pandas as pd
 import pytest
 import torch
 from clusters import Counter, counts, run_psctl
+from stored_models import RELEASES, VERSIONS
 from support import fnv1a_mixed
 
 import downpour
+from downpour._native import FORMAT
 
-FIXTURES = Path(__file__).with_name("releases")
 JOB = "release"
 SCHEMA = {
     "dim": 4,
@@ -59,24 +60,26 @@ def scores(export, directory):
     return downpour.load(export).predict(pd.read_parquet(directory / "scores.parquet")).iloc[:, 0]
 
 
-@pytest.fixture(params=sorted(path.name for path in FIXTURES.glob("*")))
-def release(request, tmp_path):
-    return shutil.copytree(FIXTURES / request.param, tmp_path / "release")
+@pytest.fixture(params=VERSIONS)
+def version(request):
+    return request.param
 
 
-def assert_scores(export, release, column):
+@pytest.fixture
+def release(version, tmp_path):
+    return shutil.copytree(RELEASES / f"format-{version}/small", tmp_path / "release")
+
+
+def assert_scores(export, release, column, tolerance=1e-5):
     expected = pd.read_parquet(release / "scores.parquet")[column]
-    np.testing.assert_allclose(scores(export, release), expected, rtol=0, atol=1e-5)
-
-
-def test_this_version_has_fixtures():
-    assert (FIXTURES / downpour.__version__.rpartition(".")[0]).exists()
+    np.testing.assert_allclose(scores(export, release), expected, rtol=0, atol=tolerance)
 
 
 def test_an_old_export_gives_the_same_scores(release):
     assert_scores(release / "export", release, "saved")
 
 
+@pytest.mark.parametrize("version", VERSIONS[1:])
 def test_an_old_export_with_stages_gives_the_same_scores(release):
     rows = pd.read_parquet(release / "stages/scores.parquet")
     actual = downpour.load(release / "stages/export").predict(rows)["output"]
@@ -88,11 +91,12 @@ def test_an_old_checkpoint_exports_the_same_scores(release):
     assert_scores(release / "new", release, "saved")
 
 
-def test_an_old_checkpoint_resumes_with_its_optimizer_state(cluster, release):
+def test_an_old_checkpoint_resumes_with_its_optimizer_state(cluster, release, version):
     with train(cluster, release, epochs=3) as job:
         job.export(release / "new")
     cluster.delete_job(JOB)
-    assert_scores(release / "new", release, "resumed")
+    # The model of version 1 has since gained inputs, which learn too.
+    assert_scores(release / "new", release, "resumed", 0.01 if version == 1 else 1e-5)
 
 
 def move_stream(release):
@@ -148,7 +152,7 @@ def write_export_with_stages(cluster):
 
 
 def write_fixtures():
-    target = FIXTURES.absolute() / downpour.__version__.rpartition(".")[0]
+    target = RELEASES.absolute() / f"format-{FORMAT}/small"
     torch.manual_seed(0)
     random = np.random.default_rng(0)
     rows = pd.DataFrame({"user": random.integers(0, 9, 72), "price": 50 * random.random(72)})

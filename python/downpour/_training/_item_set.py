@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from downpour import _native
 from downpour._base._device import Floats
+from downpour._training import _migration
 from downpour._training._session import Session
 from downpour.data._batch import Batch
 from downpour.data._inputs import Indices, Inputs, Lists, chosen_rows, find, last_rows
@@ -89,7 +90,8 @@ class SharedItems:
         self.side = side
         self._session = session
         self._counts_histories = counts_histories
-        self._counts_table, self._inputs_table = _native.item_set_tables(side.table, side.layout)
+        self._counts_table, self._inputs_name = _native.item_set_tables(side.table, side.layout)
+        self._inputs_table = self._inputs_name
         self._pending: deque[_Observation] = deque(maxlen=_PENDING_BATCHES_MAX)
         self._latest: _Observation | None = None
         self._epoch = 0
@@ -98,7 +100,11 @@ class SharedItems:
         self._occurrences_since_read = 0.0
         self._has_warned = False
 
+    def _find_inputs_table(self) -> None:
+        self._inputs_table = _migration.inputs_table(self._session, self._inputs_name, self.side)
+
     def definitions(self) -> list[tuple[str, int]]:
+        self._find_inputs_table()
         inputs = [(self._inputs_table, self.side.dim)] if self.side.has_inputs else []
         return [(self._counts_table, _COUNTS_DIM), *inputs]
 
@@ -180,7 +186,11 @@ class SharedItems:
         inputs = None
         cut = keys[:0]
         if self.side.has_inputs:
+            self._find_inputs_table()
             described, rows = self._scan(self._inputs_table, self.side.dim)
+            described, rows = _migration.with_old_items(
+                self._session, self._inputs_name, self.side, described, rows
+            )
             inputs = self.side.decode(described, rows)
             cut = described[rows[:, IS_CUT] > 0]
         total = float(occurred.sum())

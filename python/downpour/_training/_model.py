@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from downpour import _native
 from downpour._base import _check, _gpu, _torch_private
 from downpour._base._device import floats
-from downpour._training import _attributes, _single_samples, _wrappers
+from downpour._training import _attributes, _migration, _single_samples, _wrappers
 from downpour._training._clipping import ClippingCheck
 from downpour._training._eval_mode import EvalMode, PossibleStep
 from downpour._training._group_owner import GroupOwner
@@ -275,6 +275,9 @@ class AttachedModel:
         """Defines the variables, or finds them without `rule_of`, and loads the dense values."""
         if rule_of is None:
             self._require_norm_limits()
+        root = _wrappers.unwrapped(self.module)
+        if _migration.lift_job(self.session, root, self.stored_mirror, self.trains):
+            self.network.may_convert = True
         if self.group is None:
             self.session.leave_group()
             dense, exact = self.mirror.define(rule_of)

@@ -10,9 +10,10 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Protocol
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from downpour import _native
+from downpour._training import _migration
 from downpour._training._mirror import Mirror
 from downpour._training._network import NetworkChecks
 from downpour._training._session import Session
@@ -34,6 +35,7 @@ _WARM_START = "To start from a part of another model, use cluster.job(warm_start
 class Model(Protocol):
     """The parts of an attached model that its state dict describes."""
 
+    module: nn.Module
     tables: dict[str, TableRows]
     mirror: Mirror
     step: Step
@@ -45,9 +47,8 @@ class Model(Protocol):
     def layout(self) -> dict[str, str]: ...
 
 
-def _check_layout(model: Model, saved: Mapping[str, str]) -> None:
+def _check_layout(model: Model, own: Mapping[str, str], saved: Mapping[str, str]) -> None:
     """PyTorch does not compare tables, and compares the rest after the job has been restored."""
-    own = model.layout()
     for name in {**own, **saved} if model.step.is_live and model.shares_dense else own:
         if own.get(name) != saved.get(name):
             raise UsageError(
@@ -201,7 +202,8 @@ class StateDicts:
                 "the state dict has no rows, because its model was not attached to an open job; "
                 "call state_dict() after job.optimizer(), and not on a copy of the model"
             )
-        _check_layout(model, stamp.layout)
+        dense, layout = _migration.as_stamped(stamp, model.module, dense, model.layout())
+        _check_layout(model, layout, stamp.layout)
         for path, tensor in dense.items():
             if checksum(path, tensor) not in stamp.checksums:
                 raise UsageError(

@@ -27,6 +27,11 @@ _ASSIGNMENT_BIT = np.uint32(1)
 COMPARED_ELEMENTS_MAX = 1 << 16
 
 
+def variable_name(path: str) -> str:
+    """Returns the name under which a job stores the dense tensor with this path."""
+    return "model/" + re.sub(r"[^A-Za-z0-9._/-]", "_", _torch_private.uncompiled_path(path))
+
+
 class Variable:
     """A dense parameter or a buffer, and the variable that it mirrors."""
 
@@ -35,7 +40,7 @@ class Variable:
 
     def __init__(self, path: str, module: nn.Module, attribute: str) -> None:
         self.path = _torch_private.uncompiled_path(path)
-        self.name = "model/" + re.sub(r"[^A-Za-z0-9._/-]", "_", self.path)
+        self.name = variable_name(path)
         self.module, self.attribute = module, attribute
         #: The tensor's version counter after the last write, which reveals other changes.
         self.version = 0

@@ -55,6 +55,7 @@ class ItemSide:
         sizes = [_HEADER, 2 * len(self._numbers), len(self._features), self._slots]
         self._bounds = np.cumsum(sizes)
         self.dim = sum(sizes) + len(_SHIFTS) * self._slots
+        self.flag_columns = range(_HEADER + len(self._numbers), _HEADER + 2 * len(self._numbers))
         self.has_inputs = self.dim > _HEADER
         # A warm start must not take rows that mean something else.
         columns = [column for column, side in self.signature.sides.items() if side != "user"]

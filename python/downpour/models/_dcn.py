@@ -5,7 +5,9 @@ from torch import Tensor, nn
 
 from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
+    ReadyModule,
     SchemaSource,
+    feature_inputs,
     like_labels,
     mlp,
     normalizes,
@@ -13,9 +15,10 @@ from downpour.models._layers import (
     pooled_tables,
 )
 from downpour.nn import NumberEncoder
+from downpour.nn._inputs import Input
 
 
-class DCNv2(nn.Module):
+class DCNv2(ReadyModule):
     """A cross network, whose layers compute `x0 * (W x + b) + x`, and an MLP.
 
     The cross network gets the values of the numbers, and the MLP also their flags and pieces (see
@@ -78,6 +81,14 @@ class DCNv2(nn.Module):
         self.top = nn.Linear(
             deep_width if stacked else width + deep_width, sum(output_widths(schema))
         )
+
+    def named_inputs(self) -> dict[str, list[Input]]:
+        """Returns the inputs of each weight that takes the encoded numbers, by its path."""
+        inputs = feature_inputs(self.tables) + self.numbers.inputs
+        if len(self.deep):
+            return {"deep.0.weight": inputs}
+        crossed = [own for own in inputs if own.kind in ("feature", "value")]
+        return {"top.weight": inputs if self.stacked else crossed + inputs}
 
     def forward(self, batch: Batch) -> Tensor:
         rows = self.tables(batch.sparse).values()

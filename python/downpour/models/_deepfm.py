@@ -5,17 +5,20 @@ from torch import Tensor, nn
 
 from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
+    ReadyModule,
     SchemaSource,
     common_dim,
+    feature_inputs,
     like_labels,
     mlp,
     normalizes,
     pooled_tables,
 )
 from downpour.nn import NumberEncoder
+from downpour.nn._inputs import Input
 
 
-class DeepFM(nn.Module):
+class DeepFM(ReadyModule):
     """The sum of a factorization machine and an MLP, which share their embeddings.
 
     A table's row has `1 + dim` floats: the linear weight of the key, and then its embedding.
@@ -81,6 +84,13 @@ class DeepFM(nn.Module):
             dropout,
             batch_norm=normalizes(schema, batch_norm),
         )
+
+    def named_inputs(self) -> dict[str, list[Input]]:
+        """Returns the inputs of each weight that takes the encoded numbers, by its path."""
+        return {
+            "number_weights": self.numbers.inputs * self.outputs,
+            "deep.0.weight": feature_inputs(self.tables, self.dim) + self.numbers.inputs,
+        }
 
     def forward(self, batch: Batch) -> Tensor:
         rows: Tensor = (

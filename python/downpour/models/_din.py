@@ -6,13 +6,16 @@ from torch import Tensor, nn
 
 from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
+    ReadyModule,
     SchemaSource,
+    feature_inputs,
     like_labels,
     mlp,
     output_widths,
     pooled_tables,
 )
 from downpour.nn import Embedding, NumberEncoder
+from downpour.nn._inputs import Input
 
 
 class _Standardize(nn.Module):
@@ -58,7 +61,7 @@ class Dice(nn.Module):
         return inputs * (gate + (1 - gate) * self.slope)
 
 
-class DIN(nn.Module):
+class DIN(ReadyModule):
     """An MLP that gets each history as a sum, weighted by the items' relevance to the candidate.
 
     A history is a feature with `pool = "padded"`, and its candidate is a feature of the same table.
@@ -111,6 +114,12 @@ class DIN(nn.Module):
                 self.attention.append(mlp(4 * feature.dim, attention, 1, activation=Dice))
         width = sum(feature.dim for feature in schema.features) + self.numbers.output_dim
         self.top = mlp(width, hidden, sum(output_widths(schema)), dropout, Dice)
+
+    def named_inputs(self) -> dict[str, list[Input]]:
+        """Returns the inputs of each weight that takes the encoded numbers, by its path."""
+        dims = {feature.name: feature.dim for feature in self.schema.features}
+        histories = [Input("feature", name, dims[name]) for name in self.histories]
+        return {"top.0.weight": feature_inputs(self.tables) + self.numbers.inputs + histories}
 
     def forward(self, batch: Batch) -> Tensor:
         pooled = self.tables(batch.sparse)

@@ -1,10 +1,11 @@
 from collections.abc import Sequence
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
+    ReadyModule,
     SchemaSource,
     common_dim,
     like_labels,
@@ -13,9 +14,10 @@ from downpour.models._layers import (
     pooled_tables,
 )
 from downpour.nn import NumberEncoder
+from downpour.nn._inputs import Input
 
 
-class DLRM(nn.Module):
+class DLRM(ReadyModule):
     """An MLP over the dot products of all pairs of embeddings.
 
     A bottom MLP turns the numbers into one more embedding, which the top MLP also gets directly.
@@ -69,6 +71,10 @@ class DLRM(nn.Module):
         self.register_buffer("pairs", rows * count + columns, persistent=False)
         width = len(self.pairs) + (self.dim if schema.numbers else 0)
         self.top = mlp(width, hidden, sum(output_widths(schema)), dropout, batch_norm=batch_norm)
+
+    def named_inputs(self) -> dict[str, list[Input]]:
+        """Returns the inputs of each weight that takes the encoded numbers, by its path."""
+        return {} if self.bottom is None else {"bottom.0.weight": self.numbers.inputs}
 
     def forward(self, batch: Batch) -> Tensor:
         rows = self.tables(batch.sparse).values()

@@ -10,8 +10,27 @@ from torch import Tensor, nn
 from downpour import Schema
 from downpour.init import Initializer
 from downpour.nn import EmbeddingBagCollection, EmbeddingBagConfig
+from downpour.nn._inputs import Input
+from downpour.nn._migration import lift_state_dict
 
 SchemaSource = Schema | Mapping[str, object] | str | os.PathLike[str]
+
+
+class ReadyModule(nn.Module):
+    """A model or tower that has `numbers` and `named_inputs`, and so loads its older forms."""
+
+    #: The factor with which it multiplies the encoded numbers.
+    number_scale = 1.0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_load_state_dict_pre_hook(lift_state_dict)
+
+
+def feature_inputs(tables: EmbeddingBagCollection, dim: int | None = None) -> list[Input]:
+    """Names the columns of the pooled rows. With `dim`, a layer gets only that many of each."""
+    features = zip(tables.output_names, tables.output_dims, strict=True)
+    return [Input("feature", name, dim or width) for name, width in features]
 
 
 def pooled_tables(

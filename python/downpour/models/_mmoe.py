@@ -5,16 +5,19 @@ from torch import Tensor, nn
 
 from downpour import Batch, Schema, Signature
 from downpour.models._layers import (
+    ReadyModule,
     SchemaSource,
+    feature_inputs,
     like_labels,
     mlp,
     output_widths,
     pooled_tables,
 )
 from downpour.nn import NumberEncoder
+from downpour.nn._inputs import Input
 
 
-class MMoE(nn.Module):
+class MMoE(ReadyModule):
     """A multi-task model. Each label has a tower, and a gate that mixes shared experts for it.
 
     Source: Ma et al., "Modeling Task Relationships in Multi-task Learning with Multi-gate
@@ -64,6 +67,12 @@ class MMoE(nn.Module):
         self.experts = nn.ModuleList(mlp(width, hidden, dropout=dropout) for _ in range(experts))
         self.gates = nn.ModuleList(nn.Linear(width, experts, bias=False) for _ in tasks)
         self.towers = nn.ModuleList(mlp(hidden[-1], tower, size, dropout) for size in tasks)
+
+    def named_inputs(self) -> dict[str, list[Input]]:
+        """Returns the inputs of each weight that takes the encoded numbers, by its path."""
+        paths = [f"experts.{index}.0.weight" for index in range(len(self.experts))]
+        paths += [f"gates.{index}.weight" for index in range(len(self.gates))]
+        return dict.fromkeys(paths, feature_inputs(self.tables) + self.numbers.inputs)
 
     def forward(self, batch: Batch) -> Tensor:
         rows = self.tables(batch.sparse).values()

@@ -8,8 +8,16 @@ from torch import Tensor, nn
 from downpour import PADDING, Batch, Schema, Signature
 from downpour.init import Normal
 from downpour.models import _sampling
-from downpour.models._layers import SchemaSource, mlp, pooled_tables, to_device
+from downpour.models._layers import (
+    ReadyModule,
+    SchemaSource,
+    feature_inputs,
+    mlp,
+    pooled_tables,
+    to_device,
+)
 from downpour.nn import ItemSet, NumberEncoder
+from downpour.nn._inputs import Input
 
 # The defaults were chosen on the test data of the tasks in docs/benchmarks.md#retrievers:
 # - A temperature of 0.2 gains 0.004 of recall on MovieLens, and loses 0.03 on CiteULike.
@@ -19,8 +27,6 @@ from downpour.nn import ItemSet, NumberEncoder
 # - A prior of recent popularity helps only on generated logs.
 _HIDDEN_DEFAULT = (128,)
 _OUTPUT_DIM_DEFAULT = 64
-#: The size of new rows. Larger numbers would decide the direction of a vector, and slow the start.
-_NUMBER_SCALE = 0.1
 
 
 def _id_dim(schema: Schema, exclude: Collection[str], item_table: str) -> int | None:
@@ -37,11 +43,14 @@ def _floats_to_device(tensor: Tensor, device: torch.device) -> Tensor:
     return to_device(tensor, device) if tensor.is_floating_point() else tensor
 
 
-class Tower(nn.Module):
+class Tower(ReadyModule):
     """Maps the features and numbers of one side to unit vectors.
 
     With `id_dim`, the features have that width, and their sum takes the place of an MLP.
     """
+
+    #: The size of new rows. Larger numbers would decide a vector's direction, and slow the start.
+    number_scale = 0.1
 
     def __init__(
         self,
@@ -62,12 +71,17 @@ class Tower(nn.Module):
         else:
             self.mlp = mlp(width, _HIDDEN_DEFAULT if hidden is None else hidden, output_dim)
 
+    def named_inputs(self) -> dict[str, list[Input]]:
+        """Returns the inputs of each weight that takes the encoded numbers, by its path."""
+        inputs = feature_inputs(self.tables) + self.numbers.inputs
+        return {"mlp.0.weight": inputs} if self.numbers.input_dim else {}
+
     def forward(self, batch: Batch) -> Tensor:
         inputs = self.tables(batch.sparse).values()
         if self.adds_features:
             inputs = inputs.unflatten(1, (len(self.tables.output_dims), -1)).sum(1)
         if self.numbers.output_dim:
-            numbers = _NUMBER_SCALE * self.numbers(batch)
+            numbers = self.number_scale * self.numbers(batch)
             inputs = torch.cat([inputs, numbers.to(inputs.dtype)], 1)
         return F.normalize(self.mlp(inputs), dim=1)
 

@@ -11,6 +11,7 @@ from downpour._base._device import Floats
 from downpour.data._batch import Batch
 from downpour.data._schema import Schema, SchemaSource
 from downpour.errors import UsageError
+from downpour.nn._inputs import Input
 
 #: Against the standardized value alone, the encoding gains 0.01 to 0.04 of AUC if a schema has no
 #: buckets. It was chosen on test data (docs/benchmarks.md#rankers).
@@ -28,7 +29,8 @@ _CLIPPED_MIN = 8
 #: The limit of all statistics. No `float32` overflows if one this large is subtracted from it.
 _STATISTIC_MAX = 1e30
 
-# The columns of `NumberEncoder.statistics`. Each of the last three is the first of `_PIECES`.
+# The columns of `NumberEncoder.statistics`. Each of the last three is the first of `_PIECES`. A
+# negative scale marks a value that is only multiplied, and is neither clipped nor set to 0.
 _ROWS, _MEAN, _SCALE, _STARTS = range(4)
 _SLOPES = _STARTS + _PIECES
 _OFFSETS = _SLOPES + _PIECES
@@ -93,6 +95,12 @@ class NumberEncoder(torch.nn.Module):
         is_element = schema.native.are_list_elements()
         scalars = [own for own, index in enumerate(self._indices) if not is_element[index]]
         self.input_dim = len(self._indices)
+        #: The columns of the result.
+        self.inputs = [
+            *(Input("value", name, 1) for name in self.names),
+            *(Input("flag", name, 1) for name in self.names),
+            *(Input("pieces", self.names[own], _PIECES) for own in scalars),
+        ]
         self.output_dim = 2 * self.input_dim + _PIECES * len(scalars)
         #: Whether a forward pass in training mode calls `observe`. A loader does that by itself.
         self.observes_batches = self.input_dim > 0
@@ -122,7 +130,10 @@ class NumberEncoder(torch.nn.Module):
         for own, index in enumerate(self._indices):
             if len(values) and statistics[own, _ROWS] < min(rows, _ROWS_MIN):
                 column = values[:, index]
-                statistics[own] = torch.from_numpy(_statistics(column[np.isfinite(column)], rows))
+                fitted = _statistics(column[np.isfinite(column)], rows)
+                if statistics[own, _SCALE] < 0:
+                    fitted[[_MEAN, _SCALE]] = 0, float(statistics[own, _SCALE])
+                statistics[own] = torch.from_numpy(fitted)
         self.statistics.copy_(statistics)
 
     def observe(self, rows: Floats) -> bool:
@@ -180,7 +191,8 @@ class NumberEncoder(torch.nn.Module):
         statistics = self.statistics.float()
         is_present = 1 - flags
         values = (numbers - statistics[:, _MEAN]) * statistics[:, _SCALE]
-        values = values.clamp(-_VALUE_MAX, _VALUE_MAX) * is_present
+        clipped = values.clamp(-_VALUE_MAX, _VALUE_MAX) * is_present
+        values = torch.where(statistics[:, _SCALE] < 0, -values, clipped)
         if not len(self._scalars):
             return torch.cat([values, flags], 1)
         if len(self._scalars) < self.input_dim:
@@ -193,6 +205,13 @@ class NumberEncoder(torch.nn.Module):
         pieces = (distances * statistics[:, _SLOPES:_OFFSETS]).clamp(0, 1)
         pieces = (pieces - statistics[:, _OFFSETS:]) * is_present.unsqueeze(2)
         return torch.cat([values, flags, pieces.flatten(1)], 1)
+
+
+def unencoded_statistics(count: int, factor: float) -> Tensor:
+    """Returns new statistics of `count` numbers, whose values stay the numbers times `factor`."""
+    statistics = np.tile(_statistics(np.empty(0), rows=0), (count, 1))
+    statistics[:, _SCALE] = -factor
+    return torch.tensor(statistics, dtype=torch.float32, device="cpu")
 
 
 def _statistics(values: NDArray[np.float64], rows: int) -> NDArray[np.float64]:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from downpour import _native
 from downpour._base._device import floats
 from downpour.errors import UsageError
 
@@ -42,13 +43,19 @@ class Stamp:
     checksums: list[int] = field(default_factory=list)
     #: The result of `AttachedModel.layout`, which tells whether the state fits another model.
     layout: dict[str, str] = field(default_factory=dict)
+    #: The version of the stored format (docs/reference/compatibility.md).
+    format: int = _native.FORMAT
 
     @staticmethod
     def from_tensor(key: str, tensor: Tensor) -> "Stamp":
         try:
             fields = json.loads(bytes(map(int, tensor.tolist())))
+            fields["format"] = _format_of(fields)
+            _native.check_format(f"the entry {key} of the state dict", fields["format"])
             checkpoint = fields.pop("checkpoint")
             return Stamp(**fields, checkpoint=checkpoint and Checkpoint(**checkpoint))
+        except UsageError:
+            raise
         except (AttributeError, KeyError, TypeError, ValueError):
             raise UsageError(
                 f"the entry {key} of the state dict was changed. It names the job that has the "
@@ -63,6 +70,14 @@ class Stamp:
         if self.checkpoint and other.checkpoint and self.checkpoint.name == other.checkpoint.name:
             return True
         return self.version is not None and self.version == other.version
+
+
+def _format_of(fields: Mapping[str, object]) -> int:
+    """Versions 1 and 2 have no number. Only the first names a loader's plan by a text."""
+    if isinstance(number := fields.get("format"), int):
+        return number
+    passes = fields.get("passes")
+    return 1 if isinstance(passes, Mapping) and isinstance(passes.get("plan"), str) else 2
 
 
 def checksum(path: str, tensor: Tensor) -> int:

@@ -19,7 +19,7 @@ fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, seed: u32| {
     mutate::text(data, size, size_max, seed)
 });
 
-const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/tests/releases/0.1");
+const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/tests/releases/format-2/small");
 const ROUTES: [&str; 3] =
     ["/v2/models/release/infer", "/v2/models/release/recommend", "/v1/models/release:predict"];
 const SEEDS: [&str; 6] = [

@@ -1,0 +1,156 @@
+"""Attaches today's models to the jobs and state dicts of format version 1."""
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from downpour import _native
+from downpour._base import _torch_private
+from downpour._base._device import Floats, floats
+from downpour._training import _exact
+from downpour._training._mirror import Mirror
+from downpour._training._session import Session
+from downpour._training._variables import Definition, MergedBuffer, variable_name
+from downpour.data._item_side import ItemSide
+from downpour.data._keys import Keys
+from downpour.errors import UsageError
+from downpour.nn import _migration
+from downpour.nn._migration import STATISTICS, HasNamedInputs
+from downpour.nn._stamp import Checkpoint, Stamp
+
+#: The shape of each dense variable of a job, and whether the servers average it.
+_Stored = Mapping[str, tuple[list[int], bool]]
+_LAST: Definition = ("last", {"parts": 1}, {})
+
+
+class _Change(NamedTuple):
+    """See `DenseChange` in crates/checkpoint/src/migration/relayout.rs."""
+
+    name: str
+    shape: list[int]
+    rule: Definition | None
+    sources: NDArray[np.int64]
+    initial: Floats
+
+    @staticmethod
+    def of(name: str, sources: Tensor, rule: Definition | None = None) -> "_Change":
+        initial = np.zeros(sources.numel(), np.float32)
+        return _Change(name, list(sources.shape), rule, sources.flatten().numpy(), initial)
+
+
+def _indices(shape: list[int] | torch.Size) -> Tensor:
+    return torch.arange(torch.Size(shape).numel(), device="cpu").view(shape)
+
+
+def _widened(prefix: str, module: HasNamedInputs, stored: _Stored) -> Iterator[_Change]:
+    own = {variable_name(prefix + path): new for path, new in _migration.widenings(module).items()}
+    is_old = all(name in stored and new.fits(stored[name][0]) for name, new in own.items())
+    if not (own and is_old) or variable_name(prefix + STATISTICS) in stored:
+        return
+    for name, widening in own.items():
+        yield _Change.of(name, widening.lift(_indices(stored[name][0]), default=-1))
+    statistics = _migration.statistics(module)
+    sources = torch.full(statistics.shape, -1, device="cpu")
+    change = _Change.of(variable_name(prefix + STATISTICS), sources, _LAST)
+    yield change._replace(initial=floats(statistics))
+
+
+def _transposed(mirror: Mirror, stored: _Stored) -> Iterator[_Change]:
+    """The parts of a buffer were its first dimension, and had the rule of an average."""
+    for buffer in (*mirror.merged_buffers, *mirror.exact_buffers):
+        shape, is_averaged = stored.get(buffer.name, ([], False))
+        if buffer.has_parts and is_averaged and len(shape) > 1:
+            rule = buffer.definition() if isinstance(buffer, MergedBuffer) else _LAST
+            yield _Change.of(buffer.name, _indices(shape).movedim(0, -1), rule)
+
+
+def _require_layers(session: Session, root: nn.Module, stored: _Stored) -> None:
+    """Fails if a ready model lacks layers that the job has trained, as a `TwoTower` may."""
+    own = {variable_name(path) for path, _ in (*root.named_parameters(), *root.named_buffers())}
+    for prefix, module in _migration.ready_modules(root):
+        assert isinstance(module, nn.Module)
+        layers = [path for path, child in module.named_children() if type(child) is nn.Sequential]
+        starts = tuple(variable_name(f"{prefix}{path}.") for path in layers)
+        names = {name.removesuffix(_exact.SUFFIX) for name in stored if name.startswith(starts)}
+        if unknown := names - own:
+            source = session.checkpoints or session.name
+            raise UsageError(
+                f"job {session.name!r} has trained {min(unknown)}, which this model lacks, so it "
+                "would compute something else; pass the layers that the job was trained with, or "
+                f"go on from its rows with cluster.job(NEW_NAME, warm_start={source!r})"
+            )
+
+
+def lift_job(session: Session, root: nn.Module, mirror: Mirror, trains: bool) -> bool:
+    """Gives a job the layers of `root`, if it has their older form.
+
+    Returns:
+        Whether that has withdrawn a network which a batch of a loader can convert again.
+
+    Raises:
+        UsageError: The model cannot compute what the job's did, or the job cannot change.
+    """
+    stored = _native.dense_layout(session.native)
+    _require_layers(session, root, stored)
+    changes = list(_transposed(mirror, stored))
+    for prefix, module in _migration.ready_modules(root):
+        changes += _widened(prefix, module, stored)
+    if not changes:
+        return False
+    if not trains:
+        raise UsageError(
+            f"job {session.name!r} has {changes[0].name} in the layout of an earlier release; "
+            "resume the job and pass the model to job.optimizer(), which brings it up to date, or "
+            "score with its export"
+        )
+    is_automatic = bool(json.loads(session.native.graph() or "{}").get("automatic"))
+    session.restore(Checkpoint(*_native.relayout(session.native, changes)))
+    return is_automatic
+
+
+def inputs_table(session: Session, name: str, side: ItemSide) -> str:
+    """Returns the table of the items' inputs. Version 1 has `name` without the numbers' flags."""
+    is_old = name in session.native.variables() and session.native.table_dim(name) != side.dim
+    return f"{name}-flags" if is_old else name
+
+
+def with_old_items(
+    session: Session, name: str, side: ItemSide, keys: Keys, rows: Floats
+) -> tuple[Keys, Floats]:
+    """Adds the items that only the table `name` of version 1 has. The keys are ascending."""
+    if inputs_table(session, name, side) == name:
+        return keys, rows
+    old_keys, old_rows = session.native.scan_rows(name)
+    flags = side.flag_columns
+    old_rows = old_rows.reshape(-1, side.dim - len(flags))
+    old_rows = np.insert(old_rows, [flags.start] * len(flags), 0, axis=1)
+    keys, firsts = np.unique(np.concatenate([keys, old_keys]), return_index=True)
+    return keys, np.concatenate([rows, old_rows])[firsts]
+
+
+def as_stamped(
+    stamp: Stamp, root: nn.Module, dense: Mapping[str, Tensor], layout: Mapping[str, str]
+) -> tuple[Mapping[str, Tensor], Mapping[str, str]]:
+    """Returns a model's tensors and layout as the release of `stamp` would have described them."""
+    if stamp.format > 1:
+        return dense, layout
+    old_layout = dict(layout)
+    old = {
+        path: tensor
+        for path, tensor in dense.items()
+        if tensor.is_floating_point() and tensor.isfinite().all()
+    }
+    for prefix, module in _migration.ready_modules(root):
+        prefix = _torch_private.uncompiled_path(prefix)
+        old.pop(prefix + STATISTICS, None)
+        old_layout.pop(prefix + STATISTICS, None)
+        for path, widening in _migration.widenings(module).items():
+            if (key := prefix + path) in old:
+                old[key] = widening.undo(old[key])
+                old_layout[key] = f"of shape {list(old[key].shape)}"
+    return old, old_layout
