@@ -157,6 +157,23 @@ def test_a_save_in_a_pause_is_not_exported_after_a_change(cluster, job, tmp_path
     assert saved_scores(job.name, location, job.save(location)) == live_scores(model)
 
 
+def test_a_change_withdraws_a_network_that_has_no_comparison(job, tmp_path):
+    location = tmp_path / "checkpoints"
+    batch = example()
+    exported = Annealed()
+    job.optimizer(exported)
+    job.export(tmp_path / "start", batch, predict=lambda batch: exported(batch), outputs="logits")
+    model = Annealed()
+    optimizer = still_optimizer(job, model)
+    # The worker sees no call of the model that it could repeat.
+    optimizer.zero_grad()
+    model.forward(batch).sum().backward()
+    optimizer.step()
+    assert saved_scores(job.name, location, job.save(location)) == live_scores(model)
+    model.temperature = 2.0
+    assert saved_scores(job.name, location, job.save(location)) is None
+
+
 MARGINS = {"click": 0.5}
 
 

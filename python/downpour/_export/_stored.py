@@ -141,6 +141,8 @@ def _matches(model: AttachedModel, stored: StoredNetwork, is_own: bool) -> bool:
             matches = _comparison.matches(model, copies, stored, arguments)
         if matches is None:
             matches = _response.matches(model, copies, stored.get("response"))
+    if matches is None and model.network.have_attributes_changed():
+        return False
     if matches is None:
         model.network.warn_once(
             f"job {model.name!r} keeps the network of an earlier job.export, which this worker "

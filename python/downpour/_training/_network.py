@@ -150,6 +150,11 @@ class NetworkChecks:
                 native.begin_network_check()
         return True
 
+    def have_attributes_changed(self) -> bool:
+        """Returns whether the model's Python values differ from those at its last check."""
+        checked = self._checked_attributes
+        return checked is not None and self._attributes() != checked
+
     def _report_change(self, now: float) -> None:
         """Keeps a checkpoint that gets no check from being served, if the model has changed."""
         # The check of another worker ends the report, so each request gets a new one.
@@ -157,7 +162,7 @@ class NetworkChecks:
         is_due = not self._has_changed and now - self._compared_at >= _COMPARISON_INTERVAL_S
         if is_requested or is_due:
             self._compared_at = now
-            if self._has_changed or self._attributes() != self._checked_attributes:
+            if self._has_changed or self.have_attributes_changed():
                 self._session.native.doubt_network()
                 self._has_changed = True
 
