@@ -677,7 +677,7 @@ class Lifecycle(RuleBasedStateMachine):
             if self.kind is OwningCounter:
                 assert owned(restored) == (expected.seen, expected.mark)
             assert restored.signature.ids.get("item") == expected.item_id
-        self.check_export(location, self.served[location])
+        self.check_export(location, self.served[location], "--channel=live")
         if expected != self.served[location]:
             self.check_export(location, expected, f"--checkpoint={self.current[location]}")
 
