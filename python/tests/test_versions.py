@@ -253,3 +253,12 @@ def test_a_late_chief_learns_that_its_data_was_trained(cluster, job):
     assert not warns(day(1)) and evaluate(job, day(1))[0]["rmse"] == 0
     train(job, counter, day(0))
     assert not warns(day(0)) and evaluate(job, day(0))[0]["rmse"] == 4
+
+
+def test_trained_data_is_known_by_any_seed(cluster, job):
+    with cluster.job(job.name, worker=1) as other:
+        train(other, Counter(other), day(0), seed=7)
+    counter = Counter(job)
+    assert evaluate(job, day(0))[0]["rmse"] is None
+    train(job, counter, day(0), seed=8)
+    assert evaluate(job, day(0))[0]["rmse"] == 8

@@ -276,6 +276,10 @@ impl TrainBuilder {
         if !start_position.done && !self.job.stopping() {
             let files = finished_paths.as_ref().and_then(Paths::opened);
             self.job.data_record().record_run(files.as_ref())?;
+            let seed = self.read_options.shuffle_seed().filter(|_| !start_position.is_stream);
+            if let Some(seed) = seed.filter(|&seed| seed != Self::READ_DEFAULT.seed) {
+                self.job.data_record().record_seed(data.dataset().as_ref(), seed)?;
+            }
         }
         self.job.checkpointer().schedule_checkpoints()?;
         if let (Some(to), false) = (best_location, start_position.done) {
@@ -304,8 +308,8 @@ impl TrainBuilder {
             self.settle_run(&tasks, &layout, first_save)?;
         }
         // An existing metrics file is from another run and is overwritten, unless this loop
-        // continues that run.
-        let appends = clock > 0;
+        // continues that run or trains nothing.
+        let appends = clock > 0 || start_position.done;
         let ReadOptions { batch_size, epochs, shuffle, seed, .. } = self.read_options;
         let paths = self.source.paths().map(|paths| paths.texts().to_vec());
         let pipeline_depth = self.options.depth;

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::hash::salt;
 use downpour_core::protocol::task_queue::{RunKey, TaskQueue};
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of [`TrainingData::paths`] as JSON. Every manifest repeats them.
 const PATHS_BYTES_MAX: usize = 32 << 10;
+/// Maximum length of [`TrainingData::seeds`].
+const SEEDS_MAX: usize = 512;
 
 /// The value of [`TRAINING_DATA`](crate::properties::TRAINING_DATA).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +24,10 @@ pub struct TrainingData {
     /// Whether the latest loop over a stream was to end with the records that it found.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stream_ends: bool,
+    /// The latest runs with another shuffle seed than the default: a hash of the data's ID, and the
+    /// seed. The job knows its runs only by a hash of both.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub seeds: Vec<(u64, u64)>,
 }
 
 impl TrainingData {
@@ -29,6 +36,22 @@ impl TrainingData {
         let fits =
             |paths: &Vec<String>| serde_json::json!(paths).to_string().len() <= PATHS_BYTES_MAX;
         self.paths = paths.filter(fits);
+    }
+
+    /// Records that the data with this ID is trained with `seed`.
+    pub fn add_seed(&mut self, data: &str, seed: u64) {
+        let run = (salt(data), seed);
+        if !self.seeds.contains(&run) {
+            self.seeds.push(run);
+            self.seeds.drain(..self.seeds.len().saturating_sub(SEEDS_MAX));
+        }
+    }
+
+    /// Returns the recorded seeds of the data with this ID.
+    #[must_use]
+    pub fn seeds_of(&self, data: &str) -> Vec<u64> {
+        let hash = salt(data);
+        self.seeds.iter().filter(|(own, _)| *own == hash).map(|&(_, seed)| seed).collect()
     }
 }
 

@@ -134,6 +134,18 @@ impl DataRecord {
         self.update(|data| data.versions.clone_from(&versions))
     }
 
+    /// Records that a run shuffles `dataset` with `seed`, so that an evaluation can find that run.
+    pub(crate) fn record_seed(&self, dataset: &dyn Dataset, seed: u64) -> Result<()> {
+        let id = data_id(dataset)?;
+        self.update(|data| data.add_seed(&id, seed))
+    }
+
+    /// Returns the seeds that [`Self::record_seed`] has recorded for the data with this ID.
+    pub(crate) fn seeds_of(&self, data: &str) -> Result<Vec<u64>> {
+        let recorded = self.connection.properties().get(TRAINING_DATA)?;
+        Ok(recorded.unwrap_or_default().seeds_of(data))
+    }
+
     /// Records the training data, which exports profile. Data that cannot be recorded removes the
     /// earlier record. A failure is only logged, because training does not need the record.
     pub(crate) fn record_paths(&self, paths: Option<Paths>) {

@@ -129,8 +129,10 @@ impl EvaluateBuilder {
             return Ok(self);
         }
         let data = data_id(dataset.as_ref())?;
-        let is_behind = |seed| passes.is_behind(job, RunKey::first(&order_id(&data, seed)));
-        let warning = if is_behind(Some(TrainBuilder::READ_DEFAULT.seed))? || is_behind(None)? {
+        let mut seeds = vec![Some(TrainBuilder::READ_DEFAULT.seed), None];
+        seeds.extend(job.data_record().seeds_of(&data)?.into_iter().map(Some));
+        let plans = seeds.into_iter().map(|seed| RunKey::first(&order_id(&data, seed)));
+        let warning = if passes.is_behind(job, &Vec::from_iter(plans))? {
             // A validation needs its score, and only compares it with others of the same data.
             self.withheld = (!job.loops().is_validator()).then_some(TRAINED);
             format!(

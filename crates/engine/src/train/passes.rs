@@ -353,13 +353,18 @@ impl Passes {
         Ok(is_left(&status) || has_read_on)
     }
 
-    /// Returns true if the job has begun a plan that this program has not turned to.
-    pub(super) fn is_behind(&self, job: &Job, plan: RunKey) -> Result<bool> {
-        if self.visits.contains_key(&plan.0) {
+    /// Returns true if the job has begun one of `plans`, and this program has turned to none.
+    pub(super) fn is_behind(&self, job: &Job, plans: &[RunKey]) -> Result<bool> {
+        if plans.iter().any(|plan| self.visits.contains_key(&plan.0)) {
             return Ok(false);
         }
-        let status = status_with(job, v1::RunQuery { run: Some(plan.0), name: None })?;
-        Ok(status.run.is_some_and(|run| run.is_current || run.is_left))
+        for plan in plans {
+            let status = status_with(job, v1::RunQuery { run: Some(plan.0), name: None })?;
+            if status.run.is_some_and(|run| run.is_current || run.is_left) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Records that the last loop has reached its end. Otherwise the next one continues its epochs.
