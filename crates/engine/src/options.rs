@@ -38,7 +38,8 @@ pub struct JobOptions {
     /// `psctl job reshard` changes. Default: 64.
     pub shards: Option<u32>,
     /// The number of replicas per shard, including the primary. This field and the next two cannot
-    /// change, and `None` accepts the value of an existing job. Default for a new job: 1.
+    /// change, and `None` accepts the value of an existing job. Default for a new job: 2, or 1 if
+    /// only one server accepts replicas.
     pub replicas: Option<u32>,
     /// The number of in-sync replicas that a push needs. Default for a new job: 1.
     pub min_in_sync: Option<u32>,

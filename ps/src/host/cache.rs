@@ -20,6 +20,7 @@ use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::shard::Shard;
 use crate::shard::state::ShardState;
+use crate::storage::allocator::release_freed_blocks;
 use crate::storage::cold::USES_MAX;
 use crate::storage::disk::{Disk, Fetch, Write};
 use crate::storage::memory::HEADROOM_DIVISOR;
@@ -43,6 +44,8 @@ const ROUNDS_MAX: usize = 64;
 const EMPTY_TURNS_MAX: u8 = USES_MAX + 2;
 /// Maximum number of compactions of one shard in a row.
 const COMPACTIONS_MAX: usize = 16;
+/// While nothing can be spilled, every so many passes return freed memory to the system.
+const RELEASE_PASSES: usize = 16;
 
 /// What an incarnation knows about its rows on disk.
 #[derive(Debug)]
@@ -213,7 +216,15 @@ impl ServerState {
         // Spilling frees the reserve again and again, so it must not count as room.
         let taken = disk.excess_bytes() + 2 * self.reserve();
         let room = free.saturating_add(disk.free_bytes()).saturating_sub(taken);
-        Some(if self.cache.is_stuck() { room.min(free) } else { room })
+        Some(if self.cache.is_stuck() { room.min(self.free_for_new_rows()?) } else { room })
+    }
+
+    /// Returns the memory that new rows may use if no other row makes way. While the disk has room,
+    /// they need it only until they are spilled.
+    fn free_for_new_rows(&self) -> Option<u64> {
+        let memory = &self.process.memory;
+        let can_spill = self.process.disk.as_ref().is_some_and(|disk| disk.free_bytes() > 0);
+        if can_spill { memory.free_at_most() } else { memory.free() }
     }
 
     /// Waits until `bytes` of memory are free, or no more rows can be spilled. Returns the bytes
@@ -229,7 +240,9 @@ impl ServerState {
         while self.free_memory() < bytes {
             // Existing rows keep training in the margin below the limit.
             if !can_spill || (self.cache.is_stuck() && !self.process.memory.is_full()) {
-                return self.headroom().min(self.free_memory() / HEADROOM_DIVISOR);
+                let free = self.free_for_new_rows().unwrap_or(u64::MAX);
+                let reserved = self.usage.rounds.reserved() as u64;
+                return self.headroom().min(free.saturating_sub(reserved) / HEADROOM_DIVISOR);
             }
             let _turn = self.cache.waiting.acquire().await;
             if self.free_memory() < bytes {
@@ -341,11 +354,15 @@ impl ServerState {
     /// of rows to spill.
     fn reclaim(&self, free_bytes: u64) -> bool {
         let mut sources = self.sources();
-        let first = self.cache.passes.fetch_add(1, Ordering::Relaxed) % sources.len().max(1);
+        let pass = self.cache.passes.fetch_add(1, Ordering::Relaxed);
+        let first = pass % sources.len().max(1);
         sources.rotate_left(first);
         let can_spill = self.spill(&mut sources, free_bytes);
         let is_stuck = !can_spill && self.free_memory() < self.reserve();
         self.cache.is_stuck.store(is_stuck, Ordering::Relaxed);
+        if is_stuck && pass.is_multiple_of(RELEASE_PASSES) {
+            release_freed_blocks();
+        }
         can_spill
     }
 

@@ -21,6 +21,18 @@ const SMALL_BYTES: usize = 32 << 10;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Allocator;
 
+/// Returns the large blocks that have been freed to the system. glibc otherwise keeps those that lie
+/// below a block in use, such as the buffers of a finished reshard.
+pub(crate) fn release_freed_blocks() {
+    #[cfg(all(target_os = "linux", target_env = "gnu", not(miri)))]
+    {
+        unsafe extern "C" {
+            safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
+        }
+        malloc_trim(0);
+    }
+}
+
 /// Returns the allocator responsible for allocations of this size.
 #[inline]
 fn backend(bytes: usize) -> &'static dyn GlobalAlloc {

@@ -5,9 +5,9 @@
 //! requests, the program itself) is *sampled* as the rest of the resident memory. Its recent peak
 //! is used, because it fluctuates between samples.
 //!
-//! Only pushes with new keys are rejected. Initial values of dense variables are
-//! always accepted, because they are small and known in advance. Replicated records are always
-//! accepted too, because backups report their headroom to the primary, which admitted them.
+//! Only pushes with new keys are rejected. Initial values of dense variables are always accepted,
+//! because they are small and known in advance. Replicated records are always accepted too, because
+//! backups report their headroom to the primary, which admitted them.
 //! Contributions to rounds have their own limit and are exempt here, because a round cannot end
 //! without them. The rows that a contribution may create count from the time it arrives, once per
 //! session that names a new key.
@@ -53,6 +53,8 @@ pub(crate) struct Memory {
     program: u64,
     /// Recent peak of the resident bytes outside slabs.
     other: AtomicU64,
+    /// The last sample of the bytes outside slabs that the system cannot take back.
+    pinned: AtomicU64,
     rejected: Mutex<RejectedKeys>,
 }
 
@@ -76,6 +78,7 @@ impl Memory {
             margin: MARGIN_PER_THREAD_BYTES * threads as u64,
             program: 0,
             other: AtomicU64::new(0),
+            pinned: AtomicU64::new(0),
             rejected: Mutex::default(),
         };
         if memory.is_limited() {
@@ -97,6 +100,14 @@ impl Memory {
     /// Returns the bytes that are left for new rows, or `None` without a limit.
     pub(crate) fn free(&self) -> Option<u64> {
         self.limit.map(|limit| limit.saturating_sub(self.used() + self.margin))
+    }
+
+    /// Like [`Memory::free`], without the past peaks and the pages of the program's files. This is
+    /// what a server may use once it has no row left to spill: a checkpoint or a reshard raises both
+    /// for a while, and neither can get the process killed.
+    pub(crate) fn free_at_most(&self) -> Option<u64> {
+        let used = counted_bytes() + self.pinned.load(Ordering::Relaxed);
+        self.limit.map(|limit| limit.saturating_sub(used + self.margin))
     }
 
     /// Returns the maximum bytes of records to retain for other replicas. A small allowance remains
@@ -168,6 +179,8 @@ impl Memory {
         let peak = self.other.load(Ordering::Relaxed);
         let decayed = peak - peak.saturating_sub(other) / PEAK_DECAY_DIVISOR;
         self.other.store(decayed.max(other), Ordering::Relaxed);
+        self.pinned
+            .store(other.saturating_sub(mapped_file_bytes().unwrap_or(0)), Ordering::Relaxed);
     }
 
     fn report_due(&self, now: Instant) -> Option<RejectedKeys> {
@@ -194,6 +207,13 @@ pub(crate) fn resident_bytes() -> anyhow::Result<u64> {
     Ok(usage.physical_mem as u64)
 }
 
+/// Returns the resident bytes that are copies of files, if the system reports them.
+fn mapped_file_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("RssFile:"))?;
+    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -217,6 +237,16 @@ mod tests {
         assert!(free() - after_peak < peak / 100, "one sample does not erase the peak");
         (0..2000).for_each(|_| memory.sample(pool::total_bytes()));
         assert!(free() > (1 << 40) - 8 * 1024 * MIB);
+    }
+
+    #[test]
+    fn past_peak_leaves_room_for_a_server_that_cannot_spill() {
+        let memory = limited();
+        memory.sample((1 << 41) + pool::total_bytes());
+        assert_eq!((memory.free(), memory.free_at_most()), (Some(0), Some(0)));
+        memory.sample(pool::total_bytes());
+        assert_eq!(memory.free(), Some(0));
+        assert!(memory.free_at_most() > Some(1 << 39));
     }
 
     #[test]
