@@ -21,8 +21,8 @@ const SMALL_BYTES: usize = 32 << 10;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Allocator;
 
-/// Returns the large blocks that have been freed to the system. glibc otherwise keeps those that lie
-/// below a block in use, such as the buffers of a finished reshard.
+/// Returns the large blocks that have been freed to the system. glibc otherwise keeps those that
+/// lie below a block in use, such as the buffers of a finished reshard.
 pub(crate) fn release_freed_blocks() {
     #[cfg(all(target_os = "linux", target_env = "gnu", not(miri)))]
     {

@@ -103,8 +103,8 @@ impl Memory {
     }
 
     /// Like [`Memory::free`], without the past peaks and the pages of the program's files. This is
-    /// what a server may use once it has no row left to spill: a checkpoint or a reshard raises both
-    /// for a while, and neither can get the process killed.
+    /// what a server may use once it has no row left to spill: a checkpoint or a reshard raises
+    /// both for a while, and neither can get the process killed.
     pub(crate) fn free_at_most(&self) -> Option<u64> {
         let used = counted_bytes() + self.pinned.load(Ordering::Relaxed);
         self.limit.map(|limit| limit.saturating_sub(used + self.margin))

@@ -411,6 +411,8 @@ fn only_stale_rows_are_damped_with_every_storage() {
             revise(shard, EMBEDDING, |variable| {
                 variable.set_optimizer(OptimizerSpec::new(kind.rule(0.5)), 0.into());
             });
+            // Only a table that evicts may lose a new key, and keep the rest of its push.
+            set(shard, EMBEDDING, "eviction=lru");
             set(shard, EMBEDDING, storage);
             // A row in half precision is rounded when it is created, which counts as a change.
             send(shard, vec![rows(EMBEDDING, 3, &Vec::from_iter(0..600), 1.0)], u64::MAX);
