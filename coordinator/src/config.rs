@@ -110,7 +110,7 @@ pub struct Config {
     /// Directory that the servers share and that is deleted with the cluster. A job without a
     /// checkpoint location keeps its best model there. A local cluster sets this (default: none)
     #[arg(long, value_name = "DIR")]
-    pub scratch_dir: Option<String>,
+    pub best_model_dir: Option<String>,
     /// Directory with ca.crt, tls.crt and tls.key for mutual TLS; the certificate needs the role
     /// `coordinator` and is reloaded when it changes (default: no TLS)
     #[arg(long, value_name = "DIR")]
@@ -165,7 +165,7 @@ impl Default for Config {
             moves_max: 64,
             auto_rebalance: AutoRebalance::Off,
             checkpoint_locations: Vec::new(),
-            scratch_dir: None,
+            best_model_dir: None,
             tls_dir: None,
             own_user_only: false,
             dashboard: None,
@@ -182,7 +182,7 @@ impl Options for Config {
         problems.extend(self.dashboard.iter().filter_map(|at| check_host_port("dashboard", at)));
         let locations = self.checkpoint_locations.iter().map(|text| ("checkpoint_locations", text));
         for (field, text) in
-            locations.chain(self.scratch_dir.iter().map(|dir| ("scratch_dir", dir)))
+            locations.chain(self.best_model_dir.iter().map(|dir| ("best_model_dir", dir)))
         {
             problems.extend(
                 Location::parse(text).err().map(|error| Problem::new(field, error.to_string())),
@@ -248,7 +248,7 @@ impl Config {
     /// Returns the settings of the gRPC service.
     pub(crate) fn service(&self) -> Result<Settings, InvalidLocation> {
         let locations = self.checkpoint_locations.iter().map(|text| Location::parse(text));
-        let scratch = self.scratch_dir.as_deref().map(Location::parse).transpose()?;
+        let scratch = self.best_model_dir.as_deref().map(Location::parse).transpose()?;
         Ok(Settings {
             timing: self.timing(),
             locations: locations.collect::<Result<_, _>>()?,

@@ -78,7 +78,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// The variable with which a user can open a cluster to the other users of the machine.
 const OWN_USER_ONLY_VARIABLE: &str = "DOWNPOUR_OWN_USER_ONLY";
-/// The subdirectory that is the coordinators' `--scratch-dir`.
+/// The subdirectory that is the coordinators' `--best-model-dir`.
 const SCRATCH: &str = "scratch";
 
 /// Configuration of a local cluster.
@@ -203,7 +203,7 @@ impl LocalCluster {
             let scratch = cluster.dir().join(SCRATCH);
             let created = fs::DirBuilder::new().mode(Directory::MODE).create(&scratch);
             created.map_err(Error::io(format!("cannot create {}", scratch.display())))?;
-            cluster.coordinator_args.push(format!("--scratch-dir={}", scratch.display()));
+            cluster.coordinator_args.push(format!("--best-model-dir={}", scratch.display()));
         }
         let addresses = cluster.addresses(2 * (options.coordinators + options.servers))?;
         let mut addresses = addresses.into_iter();
