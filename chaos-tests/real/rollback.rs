@@ -40,7 +40,7 @@ async fn count(
 fn rollback_reports_exactly_the_pushes_since_the_checkpoint() -> Result<()> {
     let setup = Setup {
         servers: 3,
-        coordinator_args: ["--lease-ms", LEASE_MS, "--partial-rollback"].map(String::from).into(),
+        coordinator_args: ["--lease-ms", LEASE_MS].map(String::from).into(),
         ..Setup::default()
     };
     let mut cluster = TestCluster::launch(&setup)?;

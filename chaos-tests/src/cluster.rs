@@ -117,6 +117,8 @@ impl TestCluster {
             advertise: proxies.iter().map(|proxy| proxy.address().to_string()).collect(),
             interrupt: setup.interrupt.clone(),
             coordinator_args: (SNAPSHOTS.map(String::from).into_iter())
+                // The probe counts the pushes that a rollback loses, and needs its session for it.
+                .chain(["--partial-rollback".to_owned()])
                 .chain(setup.coordinator_args.iter().cloned())
                 .collect(),
             server_args: setup.server_args.clone(),
