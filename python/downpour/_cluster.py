@@ -58,6 +58,7 @@ def connect(
     A local cluster ends when the connection is closed or the program ends, even by SIGKILL. Its
     models end with it, unless they are exported or have checkpoints. After SIGTERM or Ctrl-C, it
     saves the jobs that have `checkpoints`. The address of its dashboard is printed to `sys.stderr`.
+    It admits only processes of this user and of root (docs/guides/security.md).
 
     Until the connection is closed, SIGTERM raises `SystemExit`, so that a worker hands its data
     back to the others before it exits with status 143. A handler of the program takes precedence.
@@ -197,7 +198,7 @@ class Cluster:
         *,
         checkpoints: _check.Path | None = None,
         checkpoint_every: str = "10m",
-        keep_checkpoints: int = 3,
+        keep_checkpoints: int | None = None,
         fresh: bool | None = None,
         warm_start: _check.Path | None = None,
         warm_start_variables: Sequence[str] = (),
@@ -225,7 +226,8 @@ class Cluster:
                 With it, `model.state_dict()` saves a checkpoint too (docs/guides/state-dicts.md).
             checkpoint_every: The interval, such as "10m", "5000steps", or with a loader "1epoch".
             keep_checkpoints: The number of checkpoints to keep. 0 keeps all. Unless it is 1, a job
-                on a stream also keeps up to nine from earlier minutes, hours and days.
+                on a stream also keeps up to nine from earlier minutes, hours and days. Default: 3,
+                and all that `job.save()`, a state dict or an operator has asked for.
             fresh: `True` deletes an existing job of this name and ignores its checkpoints. That is
                 an error in a chief that its launcher has restarted. `False` continues the job. So
                 does the default, but once this connection has trained the job, it refuses a new
@@ -243,7 +245,7 @@ class Cluster:
             staleness_correction: Whether the rules for many workers apply to this worker's steps:
                 the ramp, corrected rates and averaged weights (docs/guides/tuning.md).
             replicas: The copies of each shard. A job survives the loss of one server with 2.
-                Default for a new job: `DOWNPOUR_REPLICAS`, or 1.
+                Default for a new job: `DOWNPOUR_REPLICAS`, or else 2, or 1 on a single server.
             min_in_sync: The up-to-date copies that a shard needs to accept a push. With 2, training
                 waits instead of making an update that only one server has. Default: 1.
             shards: The number of parts that the variables of a new job are split into. An existing
@@ -268,7 +270,7 @@ class Cluster:
             None if checkpoints is None else _check.location("checkpoints", checkpoints).uri()
         )
         every = _check.instance("checkpoint_every", checkpoint_every, str)
-        keep = _check.integer("keep_checkpoints", keep_checkpoints)
+        keep = _check.optional_integer("keep_checkpoints", keep_checkpoints)
         if isinstance(warm_start_variables, str):
             warm_start_variables = [warm_start_variables]
         patterns = [
@@ -325,7 +327,7 @@ class Cluster:
         else:
             native = self._native.join(name, options, _environment.integer("DOWNPOUR_REPLICAS"))
             new = self._add(native, name, int(worker), location)
-            new.worker.session.keeps_all = keep == 0
+            new.worker.session.keeps_all = not keep
         session = new.worker.session
         session.may_continue = fresh is not None and not fresh
         session.has_warm_start = source is not None

@@ -131,7 +131,9 @@ class Job:
 
     @property
     def rejected_keys(self) -> RejectedKeys | None:
-        """What the whole job has lost because its servers had no memory for new keys, or `None`.
+        """What the job's tables that evict have lost for lack of memory for new keys, or `None`.
+
+        Any other table stops the run with a `ClusterError` instead.
 
         `dropped_updates` counts the lost row gradients, `share` is their share of all, and `remedy`
         says what helps. This waits for the worker's pushes and asks every server. A closed job has

@@ -199,7 +199,7 @@ forward!(Job {
     }
     part checkpointer: Checkpointer {
         fn save() -> Option<String>;
-        fn save_final() -> Option<String>;
+        fn save_automatically() -> Option<String>;
         fn schedule_checkpoints() -> ();
     }
 });

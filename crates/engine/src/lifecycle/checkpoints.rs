@@ -172,12 +172,12 @@ impl Checkpointer {
         self.save_as(to, CheckpointOrigin::Requested)
     }
 
-    /// Like [`Self::save`], for the checkpoint with which every run ends. Retention treats it like
-    /// a periodic one.
+    /// Like [`Self::save`], for a checkpoint that the user has not asked for, such as the one at
+    /// the end of a run. Retention treats it like a periodic one.
     ///
     /// # Errors
     /// Fails as [`Self::save`] does.
-    pub fn save_final(&self) -> crate::Result<Option<String>> {
+    pub fn save_automatically(&self) -> crate::Result<Option<String>> {
         self.location().map(|to| self.save_as(to, CheckpointOrigin::Automatic)).transpose()
     }
 

@@ -86,8 +86,8 @@ impl TrainBuilder {
     /// `evaluations.jsonl` in the [`log_dir`](crate::options::TrainOptions::log_dir).
     ///
     /// The best model is saved in the job's checkpoint location. If there is none and the cluster
-    /// is on this machine, it is saved in `best-model` under `log_dir`, or else under
-    /// `~/.local/state/downpour`.
+    /// is on this machine, it is saved in `best-model` under `log_dir`, or else in a directory
+    /// that ends with a local cluster, or else under `~/.local/state/downpour`.
     pub fn validation(mut self, validation: Validation) -> Self {
         self.options.validation = Some(validation);
         self

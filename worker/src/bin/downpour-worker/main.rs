@@ -185,7 +185,7 @@ fn init(mut config: Config) -> anyhow::Result<()> {
     config.job.worker.get_or_insert(0);
     let data = data::Data { validation: None, test: None, ..data::Data::for_training(&config)? };
     let setup = setup::Setup::new(&config, setup::Purpose::Train, &data, None)?;
-    setup.job.save_final()?;
+    setup.job.save_automatically()?;
     setup.job.schedule_checkpoints()?;
     setup.job.finish()?;
     let job = config.job_name()?;

@@ -199,7 +199,7 @@ fn finish_training(
     if steps.finished_the_job()
         && (summary.checkpoint.is_none() || !keeps_best)
         && !setup.job.stopping()
-        && let Some(name) = setup.job.save_final()?
+        && let Some(name) = setup.job.save_automatically()?
     {
         tracing::info!(checkpoint = name, "saved");
     }
