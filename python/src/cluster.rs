@@ -26,6 +26,16 @@ pub(crate) fn install_tls(py: Python<'_>, dir: Option<PathBuf>) -> PyResult<()> 
     installed.map_err(|error| exception(py, "UsageError", error.to_string()))
 }
 
+/// Takes a checkpoint in the job's own location, and returns its name. Unlike one that the program
+/// asks for, default retention may delete it.
+#[pyfunction]
+pub(crate) fn save_automatically(py: Python<'_>, job: &Job) -> PyResult<String> {
+    job.0.wait(py, |shared| {
+        let name = shared.explain(shared.job.checkpointer().save_automatically())?;
+        name.ok_or_else(|| usage("the job has no checkpoint location"))
+    })
+}
+
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct LocalCluster {
     cluster: Local<Mutex<Option<local::LocalCluster>>>,

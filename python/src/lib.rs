@@ -135,6 +135,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(rank, module)?)?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;
+    module.add_function(wrap_pyfunction!(cluster::save_automatically, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;
     module.add_function(wrap_pyfunction!(data::require_plain_files, module)?)?;
     module.add_function(wrap_pyfunction!(export::assist_export, module)?)?;

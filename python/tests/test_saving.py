@@ -225,3 +225,38 @@ def test_worker_says_why_its_checkpoints_fail(tmp_path, caplog):
         for batch in job.loader({"t": KEYS}, {"dim": 2, "key": [{"column": "t", "raw": True}]}):
             model.push(batch["t"])
         assert any("are failing" in warning and str(own) in warning for warning in job.warnings)
+
+
+def test_default_retention_keeps_what_the_user_has_asked_for(cluster, tmp_path):
+    name = "retained"
+
+    def run(action=lambda job: None, **options):
+        with cluster.job(name, shards=1, checkpoints=tmp_path, fresh=False, **options) as job:
+            counter = Counter(job, dim=64)
+            counter.push()
+            action(job)
+            counter.push()
+        return counter
+
+    def names():
+        return {entry["checkpoint"] for entry in listed(tmp_path)}
+
+    requested = set()
+    run(lambda job: requested.add(job.save()))
+    create = ["checkpoint", "create", name, f"--coordinators={cluster.address}", "-o", "json"]
+    requested.add(json.loads(run_psctl(*create).stdout)["checkpoint"])
+    run().state_dict()
+    requested.add(max(names()))
+    # Without its reference, which expires, only the mark keeps the state dict's checkpoint.
+    for reference in (tmp_path / name).glob("downpour-reference-*"):
+        reference.unlink()
+    finals = set()
+    for _ in range(9):
+        run()
+        finals.add(max(names()))
+    wait_until(lambda: not finals <= names())
+    assert requested <= names()
+
+    run(keep_checkpoints=1)
+    wait_until(lambda: not requested & names())
+    cluster.delete_job(name)

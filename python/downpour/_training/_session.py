@@ -353,10 +353,17 @@ class Session:
             self.saves.note_assignment()
         return due
 
-    def save(self, stamp: Stamp, location: str, is_temporary: bool = False) -> Checkpoint:
-        """Takes a checkpoint of the current state, which is `stamp`."""
-        checkpoint = Checkpoint(location, self.native.name(), self.native.save(location))
-        if not is_temporary:
+    def save(self, stamp: Stamp, location: str, is_requested: bool = True) -> Checkpoint:
+        """Takes a checkpoint of the current state, which is `stamp`.
+
+        One that the program has not asked for is left to retention in the job's own location, and
+        is temporary in any other.
+        """
+        is_automatic = not is_requested and location == self.checkpoints
+        native = self.native
+        name = _native.save_automatically(native) if is_automatic else native.save(location)
+        checkpoint = Checkpoint(location, native.name(), name)
+        if is_requested or is_automatic:
             self.saves.note_checkpoint(stamp, checkpoint)
         return checkpoint
 
@@ -399,7 +406,7 @@ class Session:
         if self.native.finish():
             self.saves.note_skipped_batches()
         if self.checkpoints and self.is_save_due_at_close():
-            self.save(stamp, self.checkpoints)
+            self.save(stamp, self.checkpoints, is_requested=False)
         self._handle = None
 
     def abort(self, error: BaseException | None, saves: bool = False) -> None:
@@ -413,7 +420,7 @@ class Session:
         native.abort(failed, may_be_caused_by_batch(error))
         if saves and self.checkpoints:
             try:
-                native.save(self.checkpoints)
+                _native.save_automatically(native)
             except DownpourError as cause:
                 self.warn_of_failed_save(cause)
 

@@ -90,17 +90,17 @@ class Worker:
             self.model.step.store_resets()
             self.model.step.store_buffers()
 
-    def save(self, location: str, is_temporary: bool = False) -> Checkpoint:
+    def save(self, location: str, is_requested: bool = True) -> Checkpoint:
         if self.model is not None:
             self.model.step.prepare_save()
         stamp = self.state_dicts.current_if_known(self.model)
         if self._may_check_network(stamp):
             self.require_model().network.check()
-        return self.session.save(stamp, location, is_temporary)
+        return self.session.save(stamp, location, is_requested)
 
     def save_for_export(self, location: str) -> str:
         """Returns the name of a new checkpoint. Only the job's own location outlasts the export."""
-        return self.save(location, is_temporary=location != self.session.checkpoints).name
+        return self.save(location, is_requested=False).name
 
     def _may_check_network(self, stamp: Stamp) -> bool:
         # The state of a model with tables is unknown if a server has stopped. A save goes on then.
