@@ -54,7 +54,7 @@ class Folder:
     def add(self, age_s=0, **columns):
         rows = given = pd.DataFrame(columns)
         # A stream refuses a file that starts like an earlier one, so it gets another first row.
-        for first in range(1, len(given)):
+        for first in range(1, min(len(given), 32)):
             if not any(rows.head(256).equals(start) for start in self._starts):
                 break
             order = [first, *range(first), *range(first + 1, len(given))]
