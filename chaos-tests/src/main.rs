@@ -15,8 +15,7 @@ use downpour_chaos_tests::workers;
 use downpour_local::Interrupt;
 use serde::Serialize;
 
-/// Each push makes many small allocations, several per shard, which mimalloc makes much cheaper
-/// (docs/internals/optimizations.md).
+/// Each push makes many small allocations, several per shard, which mimalloc makes much cheaper.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -150,7 +150,8 @@ pub struct ScaleReport {
 
 impl ScaleReport {
     /// Returns the missed performance targets. They assume moving 2 GiB without faults, with
-    /// release binaries on two cores.
+    /// release binaries on two cores. The worst second should also keep half of the throughput,
+    /// which is not checked.
     #[must_use]
     pub fn violations(&self) -> Vec<String> {
         let Latency { before, during } = self.push_p99_ms;

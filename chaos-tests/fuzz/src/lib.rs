@@ -1,4 +1,4 @@
-//! Code that the fuzz targets in `src/bin` share. CONTRIBUTING.md explains how to run them.
+//! Code that the fuzz targets in `src/bin` share. docs/internals/testing.md has their commands.
 
 pub mod job;
 pub mod mutate;

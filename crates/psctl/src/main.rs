@@ -4,8 +4,7 @@
 
 use std::process::ExitCode;
 
-/// A push makes many small allocations per shard at once, which are much cheaper with mimalloc
-/// (docs/internals/optimizations.md).
+/// A push makes many small allocations per shard at once, which are much cheaper with mimalloc.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,6 +1,6 @@
 //! Threads that serve framed connections, each with its own runtime. A request is read, applied and
-//! answered on one thread, because waking another core costs more than most requests
-//! (docs/internals/optimizations.md).
+//! answered on one thread, because waking another core costs more than most requests. Pinning the
+//! threads to cores, or serving each shard from one thread, gains nothing.
 // tidy: not simulated: a simulation runs everything on its single thread.
 
 use std::collections::HashMap;

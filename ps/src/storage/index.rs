@@ -1,5 +1,8 @@
 //! The index from key hashes to row numbers: a hash table that grows one page at a time.
 //!
+//! Its buckets can be prefetched, which those of hashbrown cannot. It holds no keys, which would
+//! save a lookup one cache line, but raise the overhead of a row above 24 bytes.
+//!
 //! **Layout.** A 4 KiB page holds 64 buckets of one cache line each. A bucket holds up to 12
 //! entries, each a row number and a tag of ten hash bits. A row is stored in its hash's home bucket
 //! or, if that was full, in a later bucket of the same page (in the order of `position`).

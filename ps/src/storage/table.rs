@@ -8,7 +8,9 @@
 //!
 //! A batch is looked up in short passes over all of its keys: get row hints from the index (or, for
 //! a push, from the [`PullCache`]), prefetch the rows, compare their keys, and then use them. This
-//! overlaps the memory latencies, which accounts for most of the throughput.
+//! overlaps the memory latencies, which accounts for most of the throughput. Shorter passes are
+//! no faster, and prefetching rows while the buckets are read is slower. Prefetching more, such as
+//! the next shard's state or the output, gains nothing, because address translation is the limit.
 //!
 //! **Cost.** Each row has 16 bytes of header and about 7 bytes of index in addition to its floats.
 //! Growth rehashes a few thousand rows at a time (0.1 ms), never the entire table.

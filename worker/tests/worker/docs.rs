@@ -1,5 +1,5 @@
 //! Runs the shell commands of the README and of `docs/rust`. python/tests/test_guides.py runs the
-//! other pages. CONTRIBUTING.md describes the rules.
+//! other pages. docs/internals/testing.md describes the rules.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;

@@ -326,7 +326,7 @@ fn create_dir_durably(dir: &Path) -> io::Result<()> {
 
 /// Starts writing a file's modified pages to disk, and evicts the others from the page cache. The
 /// disk then works while more data is produced, and reusing the pages is cheaper than touching
-/// fresh memory (docs/internals/optimizations.md).
+/// fresh memory.
 fn evict(file: &File) {
     downpour_platform::platform().evict_file(file);
 }

@@ -52,7 +52,8 @@ impl Transport {
         }
     }
 
-    /// Returns the target message size (docs/internals/optimizations.md, "What was tried").
+    /// Returns the target message size, which is tuned with `psctl bench sparse`. Delaying small
+    /// messages to batch them is slower, and other sizes of socket buffers gain nothing.
     pub(crate) fn message_bytes(self) -> usize {
         match self {
             Transport::Framed => 384 << 10,

@@ -171,7 +171,7 @@ impl Table {
         };
         let mut url =
             folder_url(path).ok_or_else(|| Error::file(path, "the path is not a valid URL"))?;
-        // The kernel unescapes the paths that it lists, so it must not see a `%` in a folder name.
+        // Kernel 0.30.1 unescapes the paths that it lists, so it must not see a `%` in a folder.
         if path.contains('%') {
             let folder =
                 Path::from_url_path(url.path()).map_err(|error| Error::file(path, error))?;

@@ -572,7 +572,7 @@ fn unreadable(file: &str, error: impl std::fmt::Display) -> Error {
 }
 
 fn corrupt(file: &str, row: u64, error: &ArrowError) -> Error {
-    // See findings/duckdb-v2-int32.sh.
+    // DuckDB 2.0.1 does not wrap the deltas of 32-bit integers, which parquet 60 then refuses.
     let fix = match error.to_string() {
         cause if cause.contains("min_delta") || cause.contains("delta bit width") => {
             "if DuckDB wrote the file with `parquet_version v2`, write it again without that option"

@@ -1,6 +1,7 @@
 //! The inner loop of a search: products of 8-bit vectors with one 16-bit query.
 //!
 //! The vectors of a group of items are interleaved, so that each SIMD lane sums one item's product.
+//! Memory bandwidth is the limit, so prefetching later groups gains nothing.
 
 /// The number of items in a group. A mask has one bit for each.
 pub(super) const GROUP_ITEMS: usize = u32::BITS as usize;

@@ -23,8 +23,9 @@ use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::server_state::ServerState;
 use crate::shard::{Ack, BatchCapacity};
 
-/// Target message size, in bytes. The records of one client message fit in it
-/// (docs/internals/optimizations.md, "What was tried").
+/// Target message size, in bytes. The records of one client message fit in it. Other sizes, more
+/// connections and delays that batch small messages gain nothing. A backup that acknowledged before
+/// it applied would mostly move that work into the next pull.
 const MESSAGE_BYTES: usize = 512 << 10;
 /// Amount of unsent data, in bytes, above which no more messages are queued.
 const UNSENT_BYTES_MAX: usize = 256 << 10;

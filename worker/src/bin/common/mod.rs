@@ -6,8 +6,7 @@ use std::process::ExitCode;
 use downpour::{EngineError, Error};
 use tracing_subscriber::EnvFilter;
 
-/// Each push makes many small allocations per shard, which are much cheaper with mimalloc
-/// (docs/internals/optimizations.md).
+/// Each push makes many small allocations per shard, which are much cheaper with mimalloc.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
