@@ -387,6 +387,18 @@ def test_retention_spares_the_state_dict_of_a_closed_job(cluster, saved):
         assert scores(model) == expected
 
 
+def test_a_final_checkpoint_that_retention_may_delete_is_refused(saved, monkeypatch):
+    def fail(*_):
+        raise downpour.errors.CheckpointError("the location is out of reach")
+
+    model, _ = trained(saved)
+    saved.close()
+    with monkeypatch.context() as patch, pytest.raises(downpour.UsageError, match="be saved"):
+        patch.setattr("downpour._native.keep_checkpoint", fail)
+        save_with_torch(model.state_dict())
+    save_with_torch(model.state_dict())
+
+
 def test_a_trainer_on_other_machines_keeps_its_best_checkpoint(saved, monkeypatch, tmp_path):
     monkeypatch.setattr("downpour._training._state_dict._KEPT_MAX", 2)
     saved._worker.session.is_on_this_machine = False

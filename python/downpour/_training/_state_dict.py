@@ -144,6 +144,8 @@ class StateDicts:
         session = self._session
         if checkpoint is None:
             return False
+        if session.is_closed and checkpoint.uri == session.checkpoints:
+            return self._is_final_kept
         return session.saves.outlasts_cluster(checkpoint) or not session.is_worker
 
     def _take(self, model: Model) -> Stamp:
@@ -174,11 +176,14 @@ class StateDicts:
     def _keep_final(self, checkpoint: Checkpoint | None) -> None:
         if self._is_final_kept or not checkpoint or checkpoint.uri != self._session.checkpoints:
             return
-        self._is_final_kept = True
         try:
             _native.keep_checkpoint(checkpoint, _FINAL_SECONDS)
+            self._is_final_kept = True
         except CheckpointError as error:
-            self._warn_once(f"a later run may delete the rows of this state dict: {error}")
+            self._warn_once(
+                "this worker cannot protect the job's final checkpoint from retention, so only a "
+                f"state dict from before the job was closed can be saved: {error}"
+            )
 
     def _warn_once(self, message: str) -> None:
         if not self._has_warned:
