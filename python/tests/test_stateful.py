@@ -42,6 +42,7 @@ from hypothesis.stateful import (
     RuleBasedStateMachine,
     initialize,
     invariant,
+    precondition,
     rule,
     run_state_machine_as_test,
 )
@@ -55,12 +56,15 @@ from downpour.data import _signature
 
 LOCATIONS = ("own", "other")
 FOREIGN_FILES = ("notes.txt", f"{JOB}/2024-01-15/day.csv", f"{JOB}/1/manifest.json")
+NO_MEMORY = "no memory for new keys"
 
 some_keys = st.lists(st.sampled_from(KEYS), min_size=1, unique=True)
 locations = st.sampled_from(LOCATIONS)
 
 
 class Lifecycle(RuleBasedStateMachine):
+    server_flags = ()
+
     def __init__(self):
         super().__init__()
         self.stack = ExitStack()
@@ -108,10 +112,14 @@ class Lifecycle(RuleBasedStateMachine):
             path.write_text("mine")
         self.replicas = replicas
         self.compression = compression
-        self.cluster = self.stack.enter_context(Cluster(self.root, servers=2, disk=self.has_disk))
+        self.cluster = self.new_cluster()
         self.follower = Follower(self.root, self.own)
         self.stack.callback(self.follower.kill)
         self.start_fresh(warm=False)
+
+    def new_cluster(self):
+        cluster = Cluster(self.root, 2, self.server_flags, disk=self.has_disk)
+        return self.stack.enter_context(cluster)
 
     def foreign_files(self):
         return [self.root / location / name for location in LOCATIONS for name in FOREIGN_FILES]
@@ -617,6 +625,21 @@ class Lifecycle(RuleBasedStateMachine):
         self.forget_checkpoints_of_this_life()
         self.record("own", self.current["own"])
 
+    @rule(index=st.integers(0, 1))
+    def stop_one_server(self, index):
+        self.train(KEYS[::2])
+        server = self.cluster.servers[index]
+        starts = server.count(" registered ")
+        self.cluster.stop(server)
+        if self.replicas == 2:
+            self.train(KEYS[1::2])
+        server.start()
+        wait_until(lambda: server.count(" registered ") > starts)
+        self.train(KEYS[::3])
+        # The server may have saved the job, which retention counts.
+        self.forget_checkpoints_of_this_life()
+        self.record("own", self.job.save())
+
     @rule()
     def kill_servers(self):
         self.cluster.leave()
@@ -637,7 +660,7 @@ class Lifecycle(RuleBasedStateMachine):
     @rule()
     def move_to_a_new_cluster(self):
         old = self.cluster
-        self.cluster = self.stack.enter_context(Cluster(self.root, servers=2, disk=self.has_disk))
+        self.cluster = self.new_cluster()
         self.join()
         self.live = self.model_in("own")
         self.record("own", self.current["own"])
@@ -688,7 +711,47 @@ class Lifecycle(RuleBasedStateMachine):
         shutil.rmtree(path)
 
 
-class LifecycleWithGroup(Lifecycle):
+class LifecycleWithLimits(Lifecycle):
+    """Also lets another job use up the servers' memory, which takes seconds."""
+
+    server_flags = (f"--memory-limit={128 << 20}",)
+    #: How often a full server has stopped a loop.
+    stops = 0
+
+    @precondition(lambda self: not self.has_disk)
+    @rule(keys=some_keys)
+    def train_on_full_servers(self, keys):
+        if self.is_bounded():
+            # Such a table has chosen to lose new keys.
+            keys = stored(self.job)
+        loader = self.job.loader({"key": keys}, SCHEMA, 4, seed=next(self.numbers))
+
+        def has_finished():
+            try:
+                for batch in loader:
+                    self.counter.push(batch["key"])
+            except downpour.ClusterError as error:
+                assert NO_MEMORY in str(error)
+                self.stops += 1
+                return False
+            return True
+
+        filler = clusters.Counter(self.cluster.connection.job("filler", shards=2), DIM)
+        new_keys = iter(range(100_000))
+        # A large step that is refused leaves room for small ones.
+        for size in (256, 64, 16, 4, 4):
+            with pytest.raises(downpour.ClusterError, match=NO_MEMORY):
+                while step := list(itertools.islice(new_keys, size)):
+                    filler.push(step)
+        is_done = has_finished()
+        self.cluster.connection.delete_job("filler")
+        wait_until(lambda: is_done or has_finished())
+        self.count(keys)
+        self.forget_checkpoints_of_this_life()
+        self.record("own", self.job.save())
+
+
+class LifecycleWithGroup(LifecycleWithLimits):
     """Also follows the job with two servers that hold half of the rows each."""
 
     def __init__(self):
@@ -771,6 +834,23 @@ def test_mistakes_of_a_program_keep_the_model(kind):
         machine.start(replicas=1, compression="on", kind=kind, disk=False)
         for action in actions:
             action()
+            machine.everything_agrees()
+    finally:
+        machine.teardown()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_full_and_stopped_servers_keep_the_model(replicas):
+    """The random sequences need not have new keys for a full server."""
+    machine = LifecycleWithLimits()
+    try:
+        machine.start(replicas=replicas, compression="off", kind=Counter, disk=False)
+        machine.train_on_full_servers(list(KEYS))
+        machine.everything_agrees()
+        assert machine.stops > 0
+        for index in range(2):
+            machine.stop_one_server(index)
             machine.everything_agrees()
     finally:
         machine.teardown()
