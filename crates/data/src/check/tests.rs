@@ -132,11 +132,8 @@ fn unmatched_positive_shows_the_values_that_occur() {
     };
     let values = "\"Buy\", \"click\", \"view\"";
     assert_contains(&data.error(&schema("['yes']"), FIT), &["[\"yes\"]` matches no value", values]);
-    let warnings = data.warnings(&schema("['click', 'buy', 'cart']"), FIT);
-    assert_contains(
-        &warnings,
-        &["does not match \"Buy\"", "\"cart\" of label \"y\" matches no row"],
-    );
+    let error = data.error(&schema("['click', 'buy', 'cart']"), FIT);
+    assert_contains(&error, &["does not match \"Buy\"", "\"cart\" of label \"y\" matches no row"]);
     let spellings = Data::new("csv", ["y,a\nyes,x\nno,z\n"]);
     assert_eq!(spellings.warnings(&schema("['yes', 'true', '1']"), FIT), "");
 }
