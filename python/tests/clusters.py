@@ -347,7 +347,7 @@ def doomed(loader: downpour.Loader) -> Iterator[Iterator[downpour.Batch]]:
 
 
 def save_unevenly(cluster: Cluster, location: Path, step: Callable[[], object]) -> None:
-    """Saves shard 0 before a step and the others after it, as a checkpoint without a barrier may."""
+    """Saves shard 0 before a step and the rest after it, as a checkpoint without barrier may."""
 
     def save() -> Path:
         cluster.psctl("checkpoint", "create", JOB)
