@@ -321,6 +321,8 @@ class Lifecycle(RuleBasedStateMachine):
     @rule()
     def average_stale_steps(self):
         rule = downpour.optim.Adagrad(1.0)
+        # A job that was opened with `fresh=True` would refuse a second model.
+        self.join()
         with self.cluster.connection.job(JOB, worker=1, fresh=False) as other:
             push_late(self.kind(self.job, DIM, rule), self.kind(other, DIM, rule))
         self.count(KEYS, 4 + 4 * 3)
