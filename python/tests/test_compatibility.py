@@ -38,7 +38,7 @@ UNFINISHED = {"epoch": "keys", "stream": downpour.Stream("keys", follow=False)}
 
 def train(cluster, directory, epochs):
     """Trains the job in `directory` until it has had `epochs` epochs, and returns it."""
-    job = cluster.job(JOB, shards=2, checkpoints=directory / "checkpoints")
+    job = cluster.job(JOB, shards=2, checkpoints=directory / "checkpoints", fresh=False)
     model = downpour.models.DeepFM(SCHEMA, hidden=(8,), batch_norm=False)
     # One batch of the whole file makes the result independent of the order of the rows.
     job.fit(model, directory / "clicks.parquet", batch_size=64, epochs=epochs, progress=False)
