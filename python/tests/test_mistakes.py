@@ -77,6 +77,29 @@ def test_a_fill_of_its_parameter_initializes_a_table(job, convert, init, mean, s
     assert (rows.mean(), rows.std()) == pytest.approx((mean, std), abs=0.2)
 
 
+def test_a_model_for_predictions_needs_no_fill(cluster, job, tmp_path):
+    model = Net()
+    nn.init.ones_(*model.bag.parameters())
+    train(model, job.optimizer(model))
+    job.save(tmp_path)
+    plain = Net()
+    plain.load_state_dict(model.state_dict())
+    with cluster.job("predictions", shards=1) as other:
+        other.attach(plain)
+        assert loss_of(plain.eval(), *batches(1, seed=1)) == loss_of(
+            model.eval(), *batches(1, seed=1)
+        )
+    cluster.delete_job(other.name)
+
+
+def test_a_model_can_be_copied_in_inference_mode(job):
+    model = Net()
+    train(model, job.optimizer(model))
+    with torch.inference_mode():
+        copied = copy.deepcopy(model).to(DEVICE)
+    assert all(map(torch.equal, copied.mlp.parameters(), model.mlp.parameters()))
+
+
 def test_a_table_that_exists_keeps_its_initializer(job):
     job.optimizer(Net())
     expected = job.table("t").read(range(10))

@@ -5,6 +5,7 @@ job's state, and restores its checkpoint if they differ.
 """
 
 import logging
+import re
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -36,6 +37,7 @@ class Model(Protocol):
     """The parts of an attached model that its state dict describes."""
 
     module: nn.Module
+    trains: bool
     tables: dict[str, TableRows]
     mirror: Mirror
     step: Step
@@ -47,8 +49,15 @@ class Model(Protocol):
     def layout(self) -> dict[str, str]: ...
 
 
+def _without_inits(layout: Mapping[str, str]) -> dict[str, str]:
+    return {name: re.sub(r" with the init \w+\(.*?\)", "", text) for name, text in layout.items()}
+
+
 def _check_layout(model: Model, own: Mapping[str, str], saved: Mapping[str, str]) -> None:
     """PyTorch does not compare tables, and compares the rest after the job has been restored."""
+    if not model.trains:
+        # Only the job initializes rows, and a script for predictions skips the fills of training.
+        own, saved = _without_inits(own), _without_inits(saved)
     for name in {**own, **saved} if model.step.is_live and model.shares_dense else own:
         if own.get(name) != saved.get(name):
             raise UsageError(

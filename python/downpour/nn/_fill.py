@@ -26,6 +26,11 @@ _FILLS: dict[str, Callable[..., Initializer]] = {
 }
 
 
+def version(parameter: Tensor) -> int:
+    """A copy that was made under `torch.inference_mode()` does not count its writes."""
+    return 0 if parameter.is_inference() else _torch_private.version(parameter)
+
+
 @dataclass
 class Fill:
     """The last write to a table's parameter that an initializer can express."""
@@ -39,7 +44,7 @@ class Fill:
         _fills[id(parameter)] = self
 
     def is_last_write(self, parameter: Tensor) -> bool:
-        return _torch_private.version(parameter) == self.version
+        return version(parameter) == self.version
 
 
 #: By the `id` of their parameter, whose own attributes a saved file would take along.
@@ -65,7 +70,7 @@ def _recording(name: str) -> Callable[..., Tensor]:
         result: Tensor = getattr(Tensor, name)(self, *args, **kwargs)
         if (fill := self.fill if isinstance(self, _Data) else _fills.get(id(self))) is not None:
             fill.init = _FILLS[name](*args, **kwargs)
-            fill.version = _torch_private.version(self)
+            fill.version = version(self)
         return result
 
     return method

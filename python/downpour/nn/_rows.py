@@ -30,7 +30,7 @@ from downpour.errors import UsageError
 from downpour.init import Initializer, Normal
 from downpour.nn import _gradient, _stamp
 from downpour.nn._batch_rows import Request
-from downpour.nn._fill import Fill, WatchedParameter, reject_other_write, set_data
+from downpour.nn._fill import Fill, WatchedParameter, reject_other_write, set_data, version
 from downpour.nn._interception import Handler
 from downpour.nn._stamp import Stamp
 from downpour.nn._unsaved import UnsavedEntry, reject_saving
@@ -478,7 +478,7 @@ class EmbeddingModule(nn.Module):
         """Records the fills of the current parameters, which may have replaced earlier ones."""
         for name, fill in self._fills.items():
             parameter = self.get_parameter(name)
-            fill.version = -1 if name in other_writes else _torch_private.version(parameter)
+            fill.version = -1 if name in other_writes else version(parameter)
             fill.follow(parameter)
 
     def adopt_fills(self, trains: bool, is_stored: Callable[[TableDefinition], bool]) -> None:
