@@ -116,6 +116,18 @@ def test_a_new_model_resumes_only_a_loop_that_has_failed(cluster, job, clicks, i
         assert again.progress == ROWS
 
 
+def test_a_shared_frozen_module_does_not_hide_a_new_model(cluster, job):
+    encoder = torch.nn.Linear(1, 1).requires_grad_(False)
+    first, second = (torch.nn.Sequential(encoder, torch.nn.Linear(1, 1)) for _ in range(2))
+    with cluster.job(job.name) as folds:
+        optimizer = folds.optimizer(first)
+        first(torch.ones(1)).backward()
+        optimizer.step()
+        with pytest.raises(downpour.UsageError, match="already trained"):
+            folds.optimizer(second)
+        folds.optimizer(first)
+
+
 def test_the_same_model_needs_no_choice(cluster, job):
     model = torch.nn.Linear(1, 1)
     for _ in range(2):
@@ -194,10 +206,10 @@ def test_other_settings_may_be_for_a_later_loop(start, clicks):
 class Scheduled:
     """A model in which each row ends at the rate of its step."""
 
-    def __init__(self, job, new_scheduler=lambda own: lr_scheduler.ExponentialLR(own, 0.5)):
+    def __init__(self, job, new_scheduler=lambda own: lr_scheduler.ExponentialLR(own, 0.5), lr=1.0):
         self.job = job
         self.table = downpour.nn.Embedding("row", 1, init=downpour.init.Constant(0.0))
-        self.optimizer = job.optimizer(self.table, SGD(1.0))
+        self.optimizer = job.optimizer(self.table, SGD(lr))
         self.scheduler = new_scheduler(self.optimizer)
 
     def train(self, rows, steps=None, after_step=None):
@@ -261,3 +273,23 @@ def test_a_second_phase_may_have_a_new_scheduler(cluster):
         model.train(range(2))
     assert model.rates(range(2)) == [2, 1]
     cluster.delete_job("phases")
+
+
+def test_a_scheduler_of_epochs_resumes_within_the_first(start):
+    for steps in (2, None):
+        with start() as job:
+            model = Scheduled(job)
+            model.train(range(4), steps, after_step=lambda: None)
+            rates = model.rates(range(4))
+    assert rates == [1] * 4
+
+
+def test_a_phase_with_other_rates_may_begin_within_the_data(job):
+    Scheduled(job).train(range(4), steps=2)
+    again = Scheduled(job)
+    with pytest.raises(downpour.UsageError, match="at its first step"):
+        again.train(range(4))
+    again.optimizer.zero_grad()
+    second = Scheduled(job, lr=4.0)
+    second.train(range(4))
+    assert second.rates(range(4)) == [1, 0.5, 4, 2]

@@ -98,7 +98,7 @@ class Optimizer(torch.optim.Optimizer):
         model.settings = self._settings()
         self._changes = 0
         model.step.before_training = self._send_rules
-        self._scheduling = Scheduling(self, model.session)
+        self._scheduling = Scheduling(self, model.session, model.settings)
         keep_freed_memory()
         model.attach_again = self._attach
         self._attach()

@@ -25,15 +25,27 @@ class Training:
     has_steps: bool = False
     #: Whether the last loop has not come to its end, so that a new model is there to resume it.
     is_interrupted: bool = False
-    #: The modules with weights of every model that the worker has given to the job.
-    modules: weakref.WeakSet[nn.Module] = field(default_factory=weakref.WeakSet)
+    #: The modules with weights that the worker has given to the job, and whether they trained.
+    modules: weakref.WeakKeyDictionary[nn.Module, bool] = field(
+        default_factory=weakref.WeakKeyDictionary
+    )
 
     def add(self, model: nn.Module) -> None:
-        self.modules.update(own for own in model.modules() if list(own.parameters(recurse=False)))
+        self.modules.update(self._trained_by_module(model))
+
+    def _trained_by_module(self, model: nn.Module) -> dict[nn.Module, bool]:
+        return {
+            module: self.modules.get(module, False) or any(own.requires_grad for own in weights)
+            for module in model.modules()
+            if (weights := list(module.parameters(recurse=False)))
+        }
 
     def is_continued_by_mistake(self, model: nn.Module) -> bool:
         """Returns whether a model looks like the next fold of a cross-validation."""
-        is_new = not any(module in self.modules for module in model.modules())
+        trained = self._trained_by_module(model)
+        known = [module for module in trained if module in self.modules]
+        # Folds may share a frozen part, such as a pretrained encoder.
+        is_new = len(known) < len(trained) and not any(trained[module] for module in known)
         return self.has_steps and not self.is_interrupted and is_new
 
 
@@ -52,6 +64,7 @@ class LoopRecords:
 
     Attributes:
         run: Identifies the data and the order of the training loader that is yielding batches.
+        stepped_settings: Those of the last optimizer that has taken a step.
     """
 
     def __init__(self, name: str, index: int) -> None:
@@ -59,6 +72,7 @@ class LoopRecords:
         self._is_chief = index == 0
         self._scheduler_key = f"{_SCHEDULER_PREFIX}{index}"
         self.run: str | None = None
+        self.stepped_settings: Settings | None = None
         self._scheduled_run: str | None = None
         self._loops = 0
         self._untrained: _Untrained | None = None

@@ -10,6 +10,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from downpour._base import _check
 from downpour._base._environment import group_size
+from downpour._training._reruns import Settings
 from downpour._training._session import Session
 from downpour.errors import UsageError
 
@@ -83,8 +84,13 @@ class _Follower:
 class Scheduling:
     """Steps the scheduler of an optimizer, or checks it against the steps that the job has."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer, session: Session) -> None:
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, session: Session, settings: Settings
+    ) -> None:
         self._session = session
+        self._settings = settings
+        #: The program's schedulers, once they have been searched for.
+        self._schedulers: list[LRScheduler] | None = None
         self._follower: _Follower | None = None
         self._has_loaded_state = False
         #: The job's steps that a loaded state accounts for. `None` until the step after the load.
@@ -144,27 +150,35 @@ class Scheduling:
                 "loop, or load the state dicts of the scheduler and the optimizer"
             )
         self._has_stepped = True
-        groups = optimizer.param_groups
-        # Every scheduler that counts steps leaves this key in the groups.
-        counts_steps = "initial_lr" in groups[0]
-        if session.records.lacks_scheduler:
-            rates = zip(groups, self._first_rates, strict=False)
-            if counts_steps or any(group.get("lr") is not rate for group, rate in rates):
-                session.records.note_scheduler(session.native)
-        if self._is_checking and counts_steps:
+        session.records.stepped_settings = self._settings
+        if session.records.lacks_scheduler and self._has_advanced(optimizer):
+            session.records.note_scheduler(session.native)
+        if self._is_checking and _counts_steps(optimizer):
             self._check_steps()
+
+    def _has_advanced(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Returns false while a new scheduler would be right, as one of epochs is in the first."""
+        if not _counts_steps(optimizer):
+            rates = zip(optimizer.param_groups, self._first_rates, strict=False)
+            return any(group.get("lr") is not rate for group, rate in rates)
+        if self._schedulers is None:
+            self._schedulers = _schedulers_of(optimizer)
+        return not _are_at_first_step(self._schedulers)
 
     def _starts_over(self, optimizer: torch.optim.Optimizer) -> bool:
         """Returns whether a scheduler is new, although its worker had one earlier in this run."""
         session = self._session
-        is_next_phase = session.pushes > 0 and session.saves.has_finished_loop
+        # A notebook cell that runs again after an interruption has the same settings.
+        has_other_settings = session.records.stepped_settings not in (None, self._settings)
+        is_next_phase = session.pushes > 0 and (
+            session.saves.has_finished_loop or has_other_settings
+        )
         if self._has_loaded_state or is_next_phase:
             return False
         if not session.records.has_scheduled_steps(session.native):
             return False
-        steps = [getattr(scheduler, "last_epoch", 0) for scheduler in _schedulers_of(optimizer)]
         # A loop over epochs steps its scheduler also for those that are done.
-        return bool(steps) and max(steps) <= 0
+        return _are_at_first_step(_schedulers_of(optimizer))
 
     def _check_steps(self) -> None:
         # Each rank of a process group counts its own steps, as with DistributedDataParallel, so
@@ -183,6 +197,15 @@ class Scheduling:
                 "samples_per_step=batch_size) before the loop",
                 self._session.name,
             )
+
+
+def _counts_steps(optimizer: torch.optim.Optimizer) -> bool:
+    """Every scheduler that counts steps leaves this key in the groups."""
+    return "initial_lr" in optimizer.param_groups[0]
+
+
+def _are_at_first_step(schedulers: list[LRScheduler]) -> bool:
+    return bool(schedulers) and all(getattr(own, "last_epoch", 0) <= 0 for own in schedulers)
 
 
 def _schedulers_of(optimizer: torch.optim.Optimizer) -> list[LRScheduler]:
