@@ -222,7 +222,7 @@ def trained_rows(job, model, optimizer, path, last_step):
 
 def test_resumed_run_keeps_its_iceberg_snapshot(cluster, table, rest_path):
     def run(steps):
-        with cluster.job("iceberg", shards=2) as job:
+        with cluster.job("iceberg", shards=2, fresh=False) as job:
             model = Net()
             optimizer = job.optimizer(model)
             return trained_rows(job, model, optimizer, rest_path, steps)

@@ -267,7 +267,7 @@ def test_a_record_that_fails_does_not_cost_the_network(cluster, tmp_path, is_fir
     schema = SCHEMA | {"number": [{"column": "price", "transform": "raw"}]}
     events = Folder(tmp_path / "events")
     model = Picky()
-    with cluster.job("picky", shards=1, checkpoints=location) as job:
+    with cluster.job("picky", shards=1, checkpoints=location, fresh=True) as job:
         if not is_first:
             events.add(**LOG[:20].assign(price=1.0))
             job.fit(model, events.new(), schema, shuffle=False)
