@@ -54,7 +54,7 @@ fn early_stop_keeps_the_best_model_and_is_remembered() {
         (&true.into(), &6.into())
     );
     let uri = validation["best_checkpoint"]["uri"].as_str().unwrap();
-    assert_contains(uri, case.path("state").to_str().unwrap());
+    assert!(uri.ends_with("/scratch") && !case.path("state").exists(), "{uri}");
     case.ok(&format!("psctl export early-stop --from {uri} --to latest"));
     case.ok(&format!("psctl export early-stop --from {uri} --checkpoint best --to best"));
     let weights = |dir: &str| std::fs::read(case.path(dir).join("dense.safetensors")).unwrap();
