@@ -830,7 +830,7 @@ class Job:
             self._native.run_id()
         given = ExportArguments(example, predict, outputs, hashed, negative_sampling_rate)
         destination = _check.path("path", path)
-        self._session.records.require_trained("export")
+        self._session.use_model("export")
         save = self._worker.save_for_export
         return _export.export(self._worker, destination, given, options, self.refresh, save)
 

@@ -116,6 +116,15 @@ def test_a_new_model_resumes_only_a_loop_that_has_failed(cluster, job, clicks, i
         assert again.progress == ROWS
 
 
+def test_a_fold_with_a_step_limit_has_not_failed(cluster, job, clicks):
+    with cluster.job(job.name) as folds:
+        model = Net()
+        train(model, folds.optimizer(model), leave_after(2, folds.loader(clicks, SCHEMA, 8)))
+        folds.evaluate(clicks, SCHEMA, outputs="logits", progress=False)
+        with pytest.raises(downpour.UsageError, match="already trained"):
+            folds.optimizer(Net())
+
+
 def test_a_shared_frozen_module_does_not_hide_a_new_model(cluster, job):
     encoder = torch.nn.Linear(1, 1).requires_grad_(False)
     first, second = (torch.nn.Sequential(encoder, torch.nn.Linear(1, 1)) for _ in range(2))

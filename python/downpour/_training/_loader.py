@@ -426,7 +426,7 @@ class Loader:
             if model.group is not None and self._look_ahead:
                 raise UsageError("look_ahead must be 0 in a process group; fetch no batch ahead")
         else:
-            self._session.records.require_trained("evaluate")
+            self._session.use_model("evaluate")
             # An evaluation has a check of its own, which covers all of its time.
             if not self.options.has_metrics:
                 self._worker.require_current_weights(model)

@@ -60,9 +60,10 @@ class Saves:
         if checkpoint.uri == self._location:
             self._has_changes = False
 
-    def note_restore(self, checkpoint: Checkpoint) -> None:
+    def note_restore(self, checkpoint: Checkpoint, is_temporary: bool) -> None:
         self._has_changes = False
-        self._restored.add(checkpoint.name)
+        if not is_temporary:
+            self._restored.add(checkpoint.name)
 
     def outlasts_cluster(self, checkpoint: Checkpoint) -> bool:
         """Returns false for one that may be in a temporary place, as that of a best model is."""

@@ -5,6 +5,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -222,6 +223,12 @@ class Session:
         self.training.is_interrupted = False
         self.saves.has_finished_loop = True
 
+    def use_model(self, use: Literal["evaluate", "export"]) -> None:
+        """Notes that the program takes the model for a result. Fails if it is not the new one."""
+        self.records.require_trained(use)
+        # A loader that was left by `break` has not failed, although it looks the same.
+        self.training.is_interrupted &= self._iteration is not None
+
     def is_training_with(self, loop: Loop) -> bool:
         return self._loop is loop
 
@@ -367,7 +374,7 @@ class Session:
             self.saves.note_checkpoint(stamp, checkpoint)
         return checkpoint
 
-    def restore(self, checkpoint: Checkpoint) -> None:
+    def restore(self, checkpoint: Checkpoint, is_temporary: bool = False) -> None:
         self.await_push()
         # That step is undone anyway.
         self._late_error = None
@@ -377,7 +384,7 @@ class Session:
         self.lead_loops()
         if self.native.consistency() != consistency:
             self.native.set_consistency(consistency)
-        self.saves.note_restore(checkpoint)
+        self.saves.note_restore(checkpoint, is_temporary)
 
     def is_save_due_at_close(self) -> bool:
         return bool(self.checkpoints) and self.saves.is_due_at_close(self.native.other_workers)
