@@ -151,6 +151,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(program::set_loop_record, module)?)?;
     module.add_function(wrap_pyfunction!(migration::check_format, module)?)?;
     module.add_function(wrap_pyfunction!(migration::dense_layout, module)?)?;
+    module.add_function(wrap_pyfunction!(migration::warm_start_layout, module)?)?;
+    module.add_function(wrap_pyfunction!(migration::lift_warm_start, module)?)?;
     module.add_function(wrap_pyfunction!(migration::relayout, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;
     module.add_function(wrap_pyfunction!(spec::option_defaults, module)?)?;

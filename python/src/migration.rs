@@ -1,11 +1,7 @@
 //! What the package needs to open the models and files of earlier releases.
 
-use std::collections::BTreeMap;
-
 use downpour_checkpoint::migration::{self, DenseChange};
-use downpour_core::model::optimizer::Rule;
-use downpour_core::model::spec::Shape;
-use downpour_engine::CheckpointId;
+use downpour_engine::{CheckpointId, DenseLayout};
 use pyo3::prelude::*;
 
 use crate::arrays::{FloatsIn, KeysIn, to_vec};
@@ -22,20 +18,27 @@ pub(crate) fn check_format(py: Python<'_>, what: &str, format: u32) -> PyResult<
     raise(py, migration::check_format(format).map_err(|bad| usage(format!("{what}: {bad}"))))
 }
 
-/// Returns the shape of each dense variable, and whether the servers average it.
+/// See [`downpour_engine::Job::dense_layout`].
 #[pyfunction]
-pub(crate) fn dense_layout(
+pub(crate) fn dense_layout(py: Python<'_>, job: &Job) -> PyResult<DenseLayout> {
+    Ok(job.0.get(py)?.job.dense_layout())
+}
+
+/// See [`downpour_engine::Job::warm_start_layout`].
+#[pyfunction]
+pub(crate) fn warm_start_layout(py: Python<'_>, job: &Job) -> PyResult<DenseLayout> {
+    job.0.wait(py, |shared| shared.explain(shared.job.warm_start_layout()))
+}
+
+/// See [`downpour_engine::Job::lift_warm_start`].
+#[pyfunction]
+pub(crate) fn lift_warm_start(
     py: Python<'_>,
     job: &Job,
-) -> PyResult<BTreeMap<String, (Vec<u64>, bool)>> {
-    let state = job.0.get(py)?.job.connection().session().state();
-    let specs = state.view.variables.iter().map(|variable| &variable.spec);
-    let dense = specs.filter_map(|spec| {
-        let Shape::Dense(dense) = &spec.shape else { return None };
-        let is_averaged = matches!(spec.optimizer.rule, Rule::Average(_));
-        Some((spec.name.clone(), (dense.shape.clone(), is_averaged)))
-    });
-    Ok(dense.collect())
+    changes: Vec<ChangeIn<'_>>,
+) -> PyResult<()> {
+    job.0.get(py)?.job.lift_warm_start(converted(py, changes)?);
+    Ok(())
 }
 
 /// See [`downpour_engine::Checkpointer::relayout`]. Returns the location, job and name.
@@ -45,15 +48,19 @@ pub(crate) fn relayout(
     job: &Job,
     changes: Vec<ChangeIn<'_>>,
 ) -> PyResult<(String, String, String)> {
-    let convert = |(name, shape, rule, sources, initial): ChangeIn<'_>| {
-        let optimizer = raise(py, rule.map(|rule| rule.spec()).transpose())?;
-        let sources = to_vec(&sources).into_iter().map(|index| index.try_into().ok()).collect();
-        Ok(DenseChange { name, shape, optimizer, sources, initial: to_vec(&initial) })
-    };
-    let changes = changes.into_iter().map(convert).collect::<PyResult<Vec<_>>>()?;
+    let changes = converted(py, changes)?;
     job.0.wait(py, move |shared| {
         let CheckpointId { uri, job, name } =
             shared.explain(shared.job.checkpointer().relayout(&changes))?;
         Ok((uri, job, name))
     })
+}
+
+fn converted(py: Python<'_>, changes: Vec<ChangeIn<'_>>) -> PyResult<Vec<DenseChange>> {
+    let convert = |(name, shape, rule, sources, initial): ChangeIn<'_>| {
+        let optimizer = raise(py, rule.map(|rule| rule.spec()).transpose())?;
+        let sources = to_vec(&sources).into_iter().map(|index| index.try_into().ok()).collect();
+        Ok(DenseChange { name, shape, optimizer, sources, initial: to_vec(&initial) })
+    };
+    changes.into_iter().map(convert).collect()
 }

@@ -1,5 +1,6 @@
 """Goes on from what the release of each stored format has written (see stored_models.py)."""
 
+import hashlib
 import json
 import tarfile
 import zlib
@@ -211,6 +212,48 @@ def test_a_saved_state_dict_loads(cluster, stored, name, is_attached):
         assert_each_record_once(stored, name, train(job, model, optimizer, stored.directory))
 
 
+@pytest.mark.parametrize("version", [1])
+@pytest.mark.parametrize("name", ["ranker", "own"])
+def test_a_saved_state_dict_needs_no_location(cluster, stored, name):
+    model = MODELS[name]()
+    model.load_state_dict(stored.state_dict(name))
+    with downpour.connect() as local, local.job("other") as job:
+        attach(job, model)
+        assert_close(results(model, stored.directory), stored.facts[name]["results"])
+
+
+@pytest.mark.parametrize("name", EXPORTED)
+@pytest.mark.parametrize("source", ["checkpoints", "exports"])
+def test_a_warm_start_gives_the_old_results(cluster, stored, name, source):
+    model = MODELS[name]()
+    for buffer in model.buffers() if name == "own" else ():
+        buffer.zero_()
+    with cluster.job("next", warm_start=stored.directory / source / name) as job:
+        attach(job, model)
+        assert_close(results(model, stored.directory), stored.facts[name]["results"])
+
+
+@pytest.mark.parametrize("version", [1])
+def test_a_network_with_arguments_is_not_replaced_by_the_default(cluster, stored):
+    stream = stored.directory / "stream"
+    stream.mkdir()
+    (stream / "0.parquet").write_bytes((stored.directory / "events.parquet").read_bytes())
+    [old] = stored.checkpoints.glob("ranker/downpour-attachment-*")
+    network = old.read_bytes().replace(b'"automatic":true', b'"automatic":false')
+    name = f"sha256-{hashlib.sha256(network).hexdigest()}-{len(network)}"
+    old.with_name(f"downpour-attachment-{name}").write_bytes(network)
+    path = newest_manifest(stored.checkpoints, "ranker")
+    manifest = read_manifest(path)
+    write_manifest(path, manifest | {"labels": manifest["labels"] | {"graph": name}})
+    for _ in ("resume", "restart"):
+        model = MODELS["ranker"]()
+        with open_job(cluster, "ranker", stored.directory) as job:
+            train(job, model, attach(job, model), stored.directory)
+            with pytest.raises(downpour.UsageError, match="export this model before"):
+                job.fit(model, downpour.Stream(stream, follow=False), progress=False)
+        cluster.delete_job("ranker")
+
+
 def test_early_stopping_returns_to_the_old_best_model(cluster, stored):
     for path in stored.checkpoints.glob("best/*/manifest.json"):
         manifest = read_manifest(path)
@@ -247,7 +290,7 @@ def test_workers_that_resume_together_share_the_new_layers(cluster, stored):
 @pytest.mark.parametrize("version", [1])
 def test_layers_that_cannot_be_kept_lead_to_a_warm_start(cluster, stored):
     with open_job(cluster, "history", stored.directory) as job:
-        with pytest.raises(downpour.UsageError, match=r"user\.mlp.*warm_start="):
+        with pytest.raises(downpour.UsageError, match=r"user\.mlp.*warm_start=.*/history"):
             attach(job, MODELS["history"]())
         job.save(stored.directory / "copy")
         rows = job.table("item").to_numpy()

@@ -97,8 +97,8 @@ pub use downpour_model::signature::{self, OutputKind, Signature};
 pub use error::{Error, NonFinite, Result};
 pub use job::{Import, ImportOptions, Job, ModelHold};
 pub use lifecycle::{
-    CheckpointId, Checkpointer, JobBuilder, ModelVersion, Piece, SavedModel, SavedVariable,
-    VariableShape,
+    CheckpointId, Checkpointer, DenseLayout, JobBuilder, ModelVersion, Piece, SavedModel,
+    SavedVariable, VariableShape,
 };
 pub use loss::Targets;
 pub use records::{DataRecord, ModelRecord};

@@ -17,7 +17,7 @@ pub(crate) use builder::Joined;
 pub use checkpoints::Checkpointer;
 pub(crate) use checkpoints::Checkpoints;
 pub use restore::{CheckpointId, ModelVersion};
-pub use saved::{Piece, SavedModel, SavedVariable, VariableShape};
+pub use saved::{DenseLayout, Piece, SavedModel, SavedVariable, VariableShape};
 pub(crate) use temporary::TemporaryJob;
 pub(crate) use warm_start::WarmStart;
 pub(crate) use warm_start::WarmStarter;

@@ -47,6 +47,7 @@ pub struct Export {
     damage: Damage,
     /// The parts that [`Export::all_parts`] does not read.
     skipped: BTreeSet<usize>,
+    is_version_1: bool,
 }
 
 /// A dense variable of an export.
@@ -97,7 +98,14 @@ impl Export {
         };
         let features = parse_features(&text).map_err(|problem| Error::invalid(file, problem))?;
         let damage = Damage::default();
-        Ok(Some(Self { name, location, features, damage, skipped: BTreeSet::new() }))
+        let is_version_1 = migration::version_1::wrote_export(&text);
+        Ok(Some(Self { name, location, features, damage, skipped: BTreeSet::new(), is_version_1 }))
+    }
+
+    /// Returns true if the dense variables have the layout of format version 1.
+    #[must_use]
+    pub fn is_version_1(&self) -> bool {
+        self.is_version_1
     }
 
     /// Opens an export whose `features.json` has not been written yet.
@@ -111,6 +119,7 @@ impl Export {
             features: features.clone(),
             damage: Damage::default(),
             skipped: BTreeSet::new(),
+            is_version_1: false,
         })
     }
 

@@ -12,6 +12,7 @@ from downpour._base import _signals
 from downpour._export import _comparison, _graph, _response
 from downpour._export._comparison import StoredNetwork
 from downpour._export._modes import evaluating
+from downpour._training import _migration
 from downpour._training._model import AttachedModel, ExportArguments
 from downpour.data._batch import Batch
 from downpour.errors import ClusterError, DownpourError, UsageError
@@ -158,10 +159,14 @@ def storing_network(model: AttachedModel, batches: Iterable[Batch]) -> Iterator[
     """
     remaining = iter(batches)
     stored = _read(model) if model.exported is None else None
-    if stored is not None and not stored.get("automatic"):
+    if stored is None:
+        had_arguments = model.exported is None and _migration.needs_export(model.session)
+    else:
+        had_arguments = not stored.get("automatic")
+    if had_arguments:
         first = list(islice(remaining, 1))
         # Once that network is withdrawn, a restart would store one with other results.
-        if first and not _matches(model, stored, is_own=False):
+        if first and not (stored and _matches(model, stored, is_own=False)):
             raise UsageError(
                 "the model computes something else than the network that an earlier job.export has "
                 "stored, which had arguments; export this model before it trains on the stream"

@@ -23,9 +23,11 @@ from downpour.nn import _migration
 from downpour.nn._migration import STATISTICS, HasNamedInputs
 from downpour.nn._stamp import Checkpoint, Stamp
 
-#: The shape of each dense variable of a job, and whether the servers average it.
+#: See `DenseLayout` in crates/engine/src/lifecycle/saved/lift.rs.
 _Stored = Mapping[str, tuple[list[int], bool]]
 _LAST: Definition = ("last", {"parts": 1}, {})
+#: The loop record of a job whose withdrawn network only `job.export` can convert again.
+_NEEDS_EXPORT = "network-needs-export"
 
 
 class _Change(NamedTuple):
@@ -78,7 +80,7 @@ def _require_layers(session: Session, root: nn.Module, stored: _Stored) -> None:
         starts = tuple(variable_name(f"{prefix}{path}.") for path in layers)
         names = {name.removesuffix(_exact.SUFFIX) for name in stored if name.startswith(starts)}
         if unknown := names - own:
-            source = session.checkpoints or session.name
+            source = "/".join(filter(None, [session.checkpoints, session.name]))
             raise UsageError(
                 f"job {session.name!r} has trained {min(unknown)}, which this model lacks, so it "
                 "would compute something else; pass the layers that the job was trained with, or "
@@ -86,8 +88,15 @@ def _require_layers(session: Session, root: nn.Module, stored: _Stored) -> None:
             )
 
 
+def _changes(root: nn.Module, mirror: Mirror, stored: _Stored) -> list[_Change]:
+    changes = list(_transposed(mirror, stored))
+    for prefix, module in _migration.ready_modules(root):
+        changes += _widened(prefix, module, stored)
+    return changes
+
+
 def lift_job(session: Session, root: nn.Module, mirror: Mirror, trains: bool) -> bool:
-    """Gives a job the layers of `root`, if it has their older form.
+    """Gives a job, or the source of its warm start, the layers of `root` for their older form.
 
     Returns:
         Whether that has withdrawn a network which a batch of a loader can convert again.
@@ -95,22 +104,33 @@ def lift_job(session: Session, root: nn.Module, mirror: Mirror, trains: bool) ->
     Raises:
         UsageError: The model cannot compute what the job's did, or the job cannot change.
     """
+    source = _native.warm_start_layout(session.native)
+    _native.lift_warm_start(session.native, _changes(root, mirror, source))
     stored = _native.dense_layout(session.native)
     _require_layers(session, root, stored)
-    changes = list(_transposed(mirror, stored))
-    for prefix, module in _migration.ready_modules(root):
-        changes += _widened(prefix, module, stored)
+    changes = _changes(root, mirror, stored)
     if not changes:
         return False
     if not trains:
         raise UsageError(
             f"job {session.name!r} has {changes[0].name} in the layout of an earlier release; "
-            "resume the job and pass the model to job.optimizer(), which brings it up to date, or "
-            "score with its export"
+            "resume the job or warm-start another from it, where job.optimizer() brings the layout "
+            "up to date, or score with its export"
         )
-    is_automatic = bool(json.loads(session.native.graph() or "{}").get("automatic"))
-    session.restore(Checkpoint(*_native.relayout(session.native, changes)))
-    return is_automatic
+    network = json.loads(session.native.graph() or "{}")
+    checkpoint = Checkpoint(*_native.relayout(session.native, changes))
+    session.restore(checkpoint, is_temporary=not session.checkpoints)
+    if network and not network.get("automatic"):
+        _native.set_loop_record(session.native, _NEEDS_EXPORT, "")
+        if session.checkpoints:
+            # A restart must know that too.
+            _native.save_automatically(session.native)
+    return bool(network.get("automatic"))
+
+
+def needs_export(session: Session) -> bool:
+    """Returns whether `lift_job` has withdrawn a network that was exported with arguments."""
+    return _NEEDS_EXPORT in _native.loop_records(session.native)
 
 
 def inputs_table(session: Session, name: str, side: ItemSide) -> str:

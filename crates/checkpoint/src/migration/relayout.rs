@@ -174,6 +174,37 @@ fn set_best(manifest: &mut Manifest, best: &CheckpointName) -> Result<(), Malfor
 }
 
 impl DenseChange {
+    /// Returns the new weights, and then each slot of the state of `optimizer`. `old` has the
+    /// earlier weights, and the slots that are to be kept.
+    ///
+    /// # Errors
+    /// Fails if the change does not fit its shape or `old`.
+    pub fn columns(
+        &self,
+        old: &[&[f32]],
+        optimizer: Option<&OptimizerSpec>,
+    ) -> Result<Vec<Vec<f32>>, Malformed> {
+        let unfit = |problem: &str| Malformed::new(&self.name, problem);
+        let length = self.shape.iter().product::<u64>() as usize;
+        if [self.sources.len(), self.initial.len()] != [length; 2] {
+            return Err(unfit("has another number of values than its shape"));
+        }
+        let mut columns = vec![self.initial.clone()];
+        if let Some(optimizer) = optimizer {
+            let mut slot = vec![0.0; length];
+            optimizer.init_state(&mut slot);
+            columns.resize(1 + optimizer.slots().len(), slot);
+        }
+        for (index, column) in columns.iter_mut().enumerate().take(old.len().max(1)) {
+            for (value, source) in column.iter_mut().zip(&self.sources) {
+                let Some(source) = *source else { continue };
+                let found = old.get(index).and_then(|before| before.get(source));
+                *value = *found.ok_or_else(|| unfit("has fewer stored values than it needs"))?;
+            }
+        }
+        Ok(columns)
+    }
+
     /// Changes the variable's definition in `manifest`, and returns its ID and its new values.
     fn apply(
         &self,
@@ -188,25 +219,13 @@ impl DenseChange {
         let dense = DenseSpec { shape, block_floats: BLOCK_FLOATS_DEFAULT, striped: true };
         let spec = VariableSpec { name: self.name.clone(), optimizer, shape: Shape::Dense(dense) };
         spec.validate()?;
-        let length = self.shape.iter().product::<u64>() as usize;
-        if [self.sources.len(), self.initial.len()] != [length; 2] {
-            return Err(unfit("has another number of values than its shape"));
-        }
 
         let new_id = VariableId(manifest.variables.len() as u32 + 1);
         let id = known.map_or(new_id, |known| known.id);
-        let mut columns = vec![self.initial.clone(); 1 + optimizer.slots().len()];
-        columns[1..].iter_mut().for_each(|slot| optimizer.init_state(slot));
         let keeps_state = known.is_some_and(|old| old.spec.optimizer.shares_state_with(&optimizer));
-        let kept = if keeps_state { columns.len() } else { 1 };
-        for (index, column) in columns.iter_mut().enumerate().take(kept) {
-            let before = old.get(&id).and_then(|columns| columns.get(index));
-            for (value, source) in column.iter_mut().zip(&self.sources) {
-                let Some(source) = *source else { continue };
-                let found = before.and_then(|before| before.get(source));
-                *value = *found.ok_or_else(|| unfit("has fewer values in the checkpoint"))?;
-            }
-        }
+        let before = old.get(&id).into_iter().flatten().map(Vec::as_slice);
+        let before = Vec::from_iter(before.take(if keeps_state { usize::MAX } else { 1 }));
+        let columns = self.columns(&before, Some(&optimizer))?;
 
         let mut history = known.map(|known| known.history).unwrap_or_default();
         if known.is_none() {

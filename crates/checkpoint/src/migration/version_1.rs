@@ -64,6 +64,13 @@ fn lift_loaders(state: &mut Value) {
     state["is_inherited"] = false.into();
 }
 
+/// Returns true if version 1 wrote the export with this description. Only a network shows that.
+#[must_use]
+pub fn wrote_export(description: &[u8]) -> bool {
+    let description: Value = serde_json::from_slice(description).unwrap_or_default();
+    description["onnx"].get("fingerprint").is_some()
+}
+
 /// Returns the content of the attachment `run-files` as little-endian IDs. Version 1 has a
 /// hexadecimal number and a comma for each file.
 #[must_use]

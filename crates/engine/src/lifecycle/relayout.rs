@@ -4,14 +4,44 @@ use downpour_checkpoint::migration::DenseChange;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::{Access, Store};
+use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
 
+use super::saved::{DenseLayout, is_averaged};
 use super::{CheckpointId, Checkpointer};
-use crate::{Error, Result};
+use crate::{Error, Job, Result};
+
+impl Job {
+    /// Returns the job's dense variables, from which a model derives its [`DenseChange`]s.
+    #[must_use]
+    pub fn dense_layout(&self) -> DenseLayout {
+        let state = self.session().state();
+        let specs = state.view.variables.iter().map(|variable| &variable.spec);
+        let dense = specs.filter_map(|spec| {
+            let Shape::Dense(dense) = &spec.shape else { return None };
+            Some((spec.name.clone(), (dense.shape.clone(), is_averaged(&spec.optimizer))))
+        });
+        dense.collect()
+    }
+
+    /// Like [`Job::dense_layout`], for the source of this process's unfinished warm start. Without
+    /// one, the result is empty.
+    ///
+    /// # Errors
+    /// Fails if the source cannot be opened.
+    pub fn warm_start_layout(&self) -> Result<DenseLayout> {
+        self.warm_starter().source_layout()
+    }
+
+    /// Makes [`Job::finish_warm_start`] read its source with `changes`.
+    pub fn lift_warm_start(&self, changes: Vec<DenseChange>) {
+        self.warm_starter().set_changes(changes);
+    }
+}
 
 impl Checkpointer {
     /// Writes a checkpoint of the job with other dense variables, for [`Job::restore`]. It builds
-    /// on a checkpoint in the job's location, and leaves that unchanged.
+    /// on a checkpoint in the job's location, or else in a local cluster's temporary one.
     ///
     /// # Errors
     /// Fails if the job has no location, if this process cannot write there, or if a change does
@@ -20,24 +50,29 @@ impl Checkpointer {
     /// [`Job::restore`]: crate::Job::restore
     pub fn relayout(&self, changes: &[DenseChange]) -> Result<CheckpointId> {
         let job = self.connection.job_name();
-        let Some(uri) = self.location() else {
+        let cluster = self.connection.cluster();
+        let uri = &match self.location() {
+            Some(uri) => uri.to_owned(),
+            None => cluster.block_on(cluster.coordinators().cluster())??.scratch_location,
+        };
+        if uri.is_empty() {
             return Err(Error::usage(format!(
                 "job {job:?} has the layers of an earlier release, which only a checkpoint can \
                  bring up to date; set {}",
                 Setting::Checkpoints
             )));
-        };
+        }
         // Workers that resume together then choose the same base, and write the same checkpoint.
         let restored = self.current_version()?.checkpoint;
-        let base = match restored.filter(|from| from.uri == uri && from.job == job) {
+        let base = match restored.filter(|from| from.uri == *uri && from.job == job) {
             Some(restored) => restored.name,
             None => self.save_to(uri)?,
         };
         let base = CheckpointName::new(base).map_err(|error| Error::usage(error.to_string()))?;
-        let name = self.connection.cluster().block_on_interruptible(async {
+        let name = cluster.block_on_interruptible(async {
             let repository = Repository::new(Store::connect(uri, Access::Write).await?);
             Box::pin(repository.relayout(&job, &base, changes)).await
         })?;
-        Ok(CheckpointId { uri: uri.into(), job, name: name.to_string() })
+        Ok(CheckpointId { uri: uri.clone(), job, name: name.to_string() })
     }
 }

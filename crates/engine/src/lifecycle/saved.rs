@@ -1,5 +1,6 @@
 //! Reads the variables of a model from a running job, a checkpoint or an export.
 
+mod lift;
 mod locate;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,9 @@ use downpour_model::export::{Export, FrozenBy};
 
 use crate::connection::{CLOSE_TIMEOUT, Cluster};
 use crate::{Error, Result};
+pub use lift::DenseLayout;
+use lift::Lift;
+pub(super) use lift::is_averaged;
 
 /// Approximate number of floats in a page of an export's table.
 const PAGE_FLOATS: usize = 1 << 18;
@@ -127,6 +131,7 @@ pub struct SavedModel {
     model: ModelSpec,
     variables: BTreeMap<String, SavedVariable>,
     storage: Storage,
+    lifts: BTreeMap<String, Lift>,
     /// Protects a checkpoint from the first read on.
     reference: OnceLock<Reference>,
 }
@@ -254,9 +259,7 @@ impl SavedModel {
         self.read_part((0, 1), wanted, each)
     }
 
-    /// Like [`SavedModel::read`], for one of the parts of a [pinned](SavedModel::pinned) model. Of
-    /// several parts, the first has the dense variables, and the others divide the rows.
-    pub(super) fn read_part(
+    fn read_stored_part(
         &self,
         (part, parts): (u32, u32),
         wanted: impl Fn(&str) -> bool,

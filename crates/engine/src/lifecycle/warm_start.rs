@@ -12,6 +12,7 @@ mod positions;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use downpour_checkpoint::migration::DenseChange;
 use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
 use downpour_model::ModelSpec;
@@ -19,7 +20,7 @@ use downpour_model::claims::{PinnedSource, WarmStartDefinition, warm_start};
 use parking_lot::Mutex;
 
 use super::JobBuilder;
-use super::saved::{SavedModel, VariableShape};
+use super::saved::{DenseLayout, SavedModel, VariableShape};
 use crate::connection::{Connection, status};
 use crate::records::ModelRecord;
 use crate::variables::Variables;
@@ -51,6 +52,27 @@ impl WarmStart {
     fn definition(&self, pinned: Option<PinnedSource>) -> WarmStartDefinition {
         let Self { source, variables, overlap, .. } = self.clone();
         WarmStartDefinition { source, variables, overlap, pinned }
+    }
+
+    /// Opens the source, at the version with which the copy has begun.
+    fn open(&self, connection: &Connection, pinned: Option<&PinnedSource>) -> Result<SavedModel> {
+        let location = pinned.map_or(&self.source, |pinned| &pinned.location);
+        let source = connection.cluster().saved_model(location).inspect_err(|_| {
+            if pinned.is_some() {
+                tracing::warn!(
+                    "the warm start began with {location}; if that is gone, use {} to begin again",
+                    Setting::Fresh
+                );
+            }
+        })?;
+        if pinned.is_some() && source.pinned().as_ref() != pinned {
+            return Err(Error::usage(format!(
+                "{} was replaced during the warm start; use {} to begin again",
+                source.name(),
+                Setting::Fresh
+            )));
+        }
+        Ok(source)
     }
 
     /// Returns true if the job has finished this warm start. Fails if it has other weights.
@@ -156,6 +178,8 @@ pub(crate) struct WarmStarter {
     options: Option<WarmStart>,
     /// Protects the checkpoint of the warm start until it is copied.
     pinned_source: Mutex<Option<SavedModel>>,
+    /// How the dense variables of a source from an earlier release become the model's.
+    changes: Mutex<Vec<DenseChange>>,
 }
 
 impl WarmStarter {
@@ -174,12 +198,25 @@ impl WarmStarter {
             options.is_done(&connection.job_name(), Some(&connection.status()?))?;
         }
         let pinned_source = Mutex::new(source);
-        Ok(Self { connection, options, pinned_source })
+        Ok(Self { connection, options, pinned_source, changes: Mutex::default() })
     }
 
     /// Returns the source that this process has named.
     pub(crate) fn source(&self) -> Option<&str> {
         self.options.as_ref().map(|options| options.source.as_str())
+    }
+
+    /// Returns the dense variables of the source, if this process has yet to copy from it.
+    pub(crate) fn source_layout(&self) -> Result<DenseLayout> {
+        let Some(own) = &self.options else { return Ok(DenseLayout::new()) };
+        let Some((definition, false)) = warm_start(&self.connection.claims()?)? else {
+            return Ok(DenseLayout::new());
+        };
+        Ok(own.open(&self.connection, definition.pinned.as_ref())?.dense_layout())
+    }
+
+    pub(crate) fn set_changes(&self, changes: Vec<DenseChange>) {
+        *self.changes.lock() = changes;
     }
 
     /// See [`Job::finish_warm_start`](crate::Job::finish_warm_start).
@@ -195,13 +232,12 @@ impl WarmStarter {
         self.connection.carry_out(Work::WarmStart, |part, report| {
             let copier = match &mut opened {
                 Some(copier) => copier,
-                none => none.insert(Copier::new(
-                    &self.connection,
-                    variables,
-                    model,
-                    own,
-                    definition.pinned.as_ref(),
-                )?),
+                none => {
+                    let (connection, pinned) = (&self.connection, definition.pinned.as_ref());
+                    let mut source = own.open(connection, pinned)?;
+                    source.lift(&self.changes.lock());
+                    none.insert(Copier::new(connection, variables, model, own, source, pinned)?)
+                }
             };
             copier.copy(part, report)
         })?;

@@ -117,6 +117,7 @@ impl Cluster {
             model: export.features().model.clone(),
             variables,
             storage: Storage::Export(export.into()),
+            lifts: BTreeMap::new(),
             reference: Default::default(),
         })
     }
@@ -135,6 +136,7 @@ impl Cluster {
             model,
             variables,
             storage,
+            lifts: BTreeMap::new(),
             reference: Default::default(),
         })
     }

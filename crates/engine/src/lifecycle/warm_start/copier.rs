@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use downpour_client::{Assignment, Content};
 use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::spec::{Shape, Variable, VariableSpec};
-use downpour_core::setting::Setting;
 use downpour_model::claims::PinnedSource;
 use downpour_model::export::{FrozenBy, InitInfo};
 use downpour_model::inherited::InheritedMeaning;
@@ -51,30 +50,15 @@ struct Copied {
 }
 
 impl<'a> Copier<'a> {
-    /// Opens the source. The job must have all of its variables.
+    /// Plans the copy. The job must have all of its variables.
     pub(super) fn new(
         connection: &'a Connection,
         variables: &'a Variables,
         model: &ModelRecord,
         warm_start: &WarmStart,
+        source: SavedModel,
         pinned: Option<&PinnedSource>,
     ) -> Result<Self> {
-        let location = pinned.map_or(&warm_start.source, |pinned| &pinned.location);
-        let source = connection.cluster().saved_model(location).inspect_err(|_| {
-            if pinned.is_some() {
-                tracing::warn!(
-                    "the warm start began with {location}; if that is gone, use {} to begin again",
-                    Setting::Fresh
-                );
-            }
-        })?;
-        if pinned.is_some() && source.pinned().as_ref() != pinned {
-            return Err(Error::usage(format!(
-                "{} was replaced during the warm start; use {} to begin again",
-                source.name(),
-                Setting::Fresh
-            )));
-        }
         let state = connection.session().state();
         let specs = state.view.variables.iter().map(|variable| &variable.spec);
         let shapes = specs.map(|spec| (spec.name.clone(), (&spec.shape).into()));
