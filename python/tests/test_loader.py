@@ -4,6 +4,7 @@ import itertools
 import json
 import logging
 import pickle
+import re
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -108,8 +109,8 @@ def test_a_finished_job_leaves_no_empty_progress_bar(cluster, clicks, capsys):
     for is_finished in (False, True):
         with cluster.job("finished", fresh=False) as job:
             job.fit(Net(), clicks, SCHEMA, epochs=1, progress=True)
-        # A bar that stays ends its line, and an erased one does not.
-        assert ("]\n" not in capsys.readouterr().err) == is_finished
+        # A bar that stays ends its line, and an erased one does not. Spaces cover a longer line.
+        assert (re.search(r"\] *\n", capsys.readouterr().err) is None) == is_finished
     cluster.delete_job("finished")
 
 

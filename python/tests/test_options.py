@@ -43,6 +43,10 @@ def descend(job: downpour.Job, rule: SGD, loader: downpour.Loader) -> float:
 def test_every_option_is_a_keyword_with_the_same_default(group: str) -> None:
     keywords = inspect.signature(FRONT_ENDS[group]).parameters
     found = {name: keywords[name].default for name in DEFAULTS[group]}
+    if group == "job":
+        # The engine gets False. Only Python tells a program that says so from one that is silent.
+        assert found.pop("fresh") is None
+        found["fresh"] = False
     assert json.loads(json.dumps(found)) == DEFAULTS[group]
 
 

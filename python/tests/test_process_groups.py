@@ -157,6 +157,11 @@ def assert_is_of_one_moment(cluster, location, checkpoint, name, size):
             run.step(batch["row"])
         assert (run.counts(size) == 1).all()
         assert run.totals(size) == {size}
+        try:
+            run.job.close()
+        except downpour.UsageError as error:
+            # The group had other rates, so a finished checkpoint has not been trained with these.
+            assert samples == size and "already finished this data" in str(error)
     return samples
 
 

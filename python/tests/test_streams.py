@@ -128,7 +128,7 @@ def test_a_daily_program_trains_its_replaced_file_before_a_stream(cluster, job, 
     orders = tmp_path / "orders.csv"
 
     def night(keys, steps=None):
-        with cluster.job(job.name, worker=1) as worker:
+        with cluster.job(job.name, worker=1, fresh=False) as worker:
             counter = Counter(worker)
             count(worker, counter, orders)
             folder.add(key=keys)

@@ -471,7 +471,7 @@ def test_a_run_keeps_the_files_that_it_started_with(cluster, job, clicks, caplog
 @pytest.mark.parametrize("state", ["unfinished", "finished", "left"])
 def test_a_corrected_file_is_not_taken_for_the_trained_one(cluster, job, tmp_path, state):
     def program(path, steps=None):
-        with cluster.job(job.name, worker=1) as worker:
+        with cluster.job(job.name, worker=1, fresh=False) as worker:
             counter = Counter(worker)
             with contextlib.closing(iter(worker.loader(path, KEY_SCHEMA, 8192))) as batches:
                 for batch in itertools.islice(batches, steps):
