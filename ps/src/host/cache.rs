@@ -44,7 +44,7 @@ const ROUNDS_MAX: usize = 64;
 const EMPTY_TURNS_MAX: u8 = USES_MAX + 2;
 /// Maximum number of compactions of one shard in a row.
 const COMPACTIONS_MAX: usize = 16;
-/// While nothing can be spilled, every so many passes return freed memory to the system.
+/// The interval, in passes, at which a server with nothing to spill releases freed memory.
 const RELEASE_PASSES: usize = 16;
 
 /// What an incarnation knows about its rows on disk.

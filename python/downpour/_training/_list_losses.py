@@ -28,7 +28,7 @@ class ListLosses:
     def of_batch(self, objective: str, batch: Batch, scores: Tensor, labels: Tensor) -> Tensor:
         """Returns `[batch]` losses, whose mean over the labeled rows is the batch's loss.
 
-        That is the sum over its lists, divided by the number that so many rows have on average.
+        That is the sum over its lists, divided by its rows over the job's mean list length.
         """
         if self._length is None:
             job = self._model.native
