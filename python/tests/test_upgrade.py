@@ -14,7 +14,7 @@ import stored_models
 import torch
 from clusters import JOB, Cluster, Process, new_address, run_psctl, wait_until
 from safetensors import safe_open
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save_file
 from stored_models import (
     EXPORTED,
     MODELS,
@@ -231,6 +231,61 @@ def test_a_warm_start_gives_the_old_results(cluster, stored, name, source):
     with cluster.job("next", warm_start=stored.directory / source / name) as job:
         attach(job, model)
         assert_close(results(model, stored.directory), stored.facts[name]["results"])
+
+
+def warm_started(cluster, source, model, **options):
+    for buffer in model.buffers():
+        buffer.zero_()
+    with cluster.job("next", warm_start=source, fresh=True, **options) as job:
+        attach(job, model)
+    return model
+
+
+def strip_export(export, *, has_tables, kept=lambda name: True):
+    """Makes an export what its release writes with `weights_only`, for a part of the model."""
+    features = json.loads((export / "features.json").read_text())
+    del features["onnx"]
+    path = export / "dense.safetensors"
+    save_file({name: own for name, own in load_file(path).items() if kept(name)}, path)
+    content = path.read_bytes()
+    features["files"][path.name] = {"bytes": len(content), "crc32": zlib.crc32(content)}
+    features["tables"] = features["tables"] if has_tables else {}
+    (export / "features.json").write_text(json.dumps(features))
+    return export
+
+
+@pytest.mark.parametrize("source", ["tables", "no tables", "--weights-only", "--channel=live"])
+def test_every_export_keeps_the_values_of_buffers(cluster, stored, source):
+    export = stored.directory / "exports/own"
+    if source.startswith("--"):
+        export = stored.directory / "new"
+        run_psctl("export", "own", "--from", stored.checkpoints, "--to", export, source)
+    else:
+        strip_export(export, has_tables=source == "tables")
+    model, expected = warm_started(cluster, export, MODELS["own"]()), MODELS["own"]()
+    assert model.order.equal(expected.order) and model.mask.equal(expected.mask)
+
+
+@pytest.mark.parametrize("version", [1])
+def test_shapes_show_old_buffers_that_an_export_has_not_marked(cluster, stored):
+    export = stored.directory / "new"
+    run_psctl("export", "own", "--from", stored.checkpoints, "--to", export)
+    model = warm_started(cluster, strip_export(export, has_tables=True), MODELS["own"]())
+    assert model.order.tolist() == [3, 1, 0, 2]
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_only_a_buffer_with_two_readings_is_refused(cluster, stored):
+    export = stored.directory / "exports/own"
+    strip_export(export, has_tables=True, kept=lambda name: "mask" not in name)
+    assert warm_started(cluster, export, MODELS["own"]()).order.tolist() == [3, 1, 0, 2]
+    features = json.loads((export / "features.json").read_text())
+    (export / "features.json").write_text(json.dumps(features | {"tables": {}}))
+    with pytest.raises(downpour.UsageError, match=r"version 1 or 2.*'!model/order/parts'"):
+        warm_started(cluster, export, MODELS["own"]())
+    excluded = ["!model/order/parts"]
+    model = warm_started(cluster, export, MODELS["own"](), warm_start_variables=excluded)
+    assert model.gain.equal(MODELS["own"]().gain) and not model.order.any()
 
 
 @pytest.mark.parametrize("version", [1])

@@ -8,11 +8,12 @@ use downpour_core::id::ShardId;
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use crate::chain::{ChainReader, Rows};
 use crate::layout::{Scope, encode_header};
 use crate::manifest::Manifest;
+use crate::migration::version_1;
 use crate::repository::{CONCURRENT_READS, Repository};
 use crate::{Error, Malformed};
 
@@ -64,7 +65,15 @@ pub async fn dense_file(
             shape.floats() * FLOAT_BYTES as u64,
         ));
     }
-    let mut file = header(tensors);
+    let mut entries = entries(tensors);
+    // The stored network decodes such a buffer as it is, so it must keep its layout.
+    let old = manifest.variables.iter().filter(|one| version_1::has_parts_first(&one.spec));
+    let marks =
+        Map::from_iter(old.map(|one| (one.spec.name.clone(), version_1::PARTS_FIRST.into())));
+    if !marks.is_empty() {
+        entries.insert("__metadata__".into(), marks.into());
+    }
+    let mut file = encode_header(&entries);
     values.into_iter().for_each(|weights| file.extend_from_slice(weights));
     Ok(file)
 }
@@ -72,11 +81,17 @@ pub async fn dense_file(
 /// Builds the header of a safetensors file from its tensors (name, dtype, shape, bytes), in file
 /// order.
 pub fn header<'a>(tensors: impl IntoIterator<Item = (&'a str, &'a str, Vec<u64>, u64)>) -> Vec<u8> {
+    encode_header(&entries(tensors))
+}
+
+fn entries<'a>(
+    tensors: impl IntoIterator<Item = (&'a str, &'a str, Vec<u64>, u64)>,
+) -> Map<String, Value> {
     let mut at = 0;
     let entry = |(name, dtype, shape, bytes): (&str, &str, Vec<u64>, u64)| {
         let offsets = [at, at + bytes];
         at += bytes;
         (name.to_owned(), json!({"dtype": dtype, "shape": shape, "data_offsets": offsets}))
     };
-    encode_header(&tensors.into_iter().map(entry).collect::<serde_json::Map<_, _>>())
+    tensors.into_iter().map(entry).collect()
 }

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use downpour_checkpoint::export::{DENSE_FILE, IMPORTED_FILE};
-use downpour_checkpoint::migration::{self, Document};
+use downpour_checkpoint::migration::{self, Document, version_1};
 use downpour_checkpoint::store::{Access, Location, Store, Stored};
 use downpour_core::model::spec::DIM_MAX;
 use downpour_core::model::tensor_bytes::floats;
@@ -26,7 +26,7 @@ pub use features::{
 };
 use mapping::Mapping;
 pub use mapping::{CHECKED_BYTES, CHECKSUMS, Damage};
-use safetensors::{Dtype, SafeTensors};
+use safetensors::{Dtype, SafeTensorError, SafeTensors};
 use serde::Deserialize;
 pub use table::{RowType, TableFile};
 
@@ -47,7 +47,7 @@ pub struct Export {
     damage: Damage,
     /// The parts that [`Export::all_parts`] does not read.
     skipped: BTreeSet<usize>,
-    is_version_1: bool,
+    is_version_1: Option<bool>,
 }
 
 /// A dense variable of an export.
@@ -57,6 +57,8 @@ pub struct DenseTensor {
     pub shape: Vec<u64>,
     /// The weights, row-major.
     pub values: Vec<f32>,
+    /// Whether it is a buffer in the layout of format version 1, if the export shows that.
+    pub has_parts_first: Option<bool>,
 }
 
 impl Export {
@@ -98,14 +100,8 @@ impl Export {
         };
         let features = parse_features(&text).map_err(|problem| Error::invalid(file, problem))?;
         let damage = Damage::default();
-        let is_version_1 = migration::version_1::wrote_export(&text);
+        let is_version_1 = version_1::wrote_export(&text);
         Ok(Some(Self { name, location, features, damage, skipped: BTreeSet::new(), is_version_1 }))
-    }
-
-    /// Returns true if the dense variables have the layout of format version 1.
-    #[must_use]
-    pub fn is_version_1(&self) -> bool {
-        self.is_version_1
     }
 
     /// Opens an export whose `features.json` has not been written yet.
@@ -119,7 +115,7 @@ impl Export {
             features: features.clone(),
             damage: Damage::default(),
             skipped: BTreeSet::new(),
-            is_version_1: false,
+            is_version_1: Some(false),
         })
     }
 
@@ -245,15 +241,22 @@ impl Export {
     /// Fails if their file is missing or damaged.
     pub fn dense(&self) -> Result<BTreeMap<String, DenseTensor>> {
         let bytes = self.read(DENSE_FILE)?;
-        let tensors = SafeTensors::deserialize(&bytes)
-            .map_err(|error| self.damaged(DENSE_FILE, &error.to_string()))?;
+        let damaged = |error: SafeTensorError| self.damaged(DENSE_FILE, &error.to_string());
+        let tensors = SafeTensors::deserialize(&bytes).map_err(damaged)?;
+        let (_, header) = SafeTensors::read_metadata(&bytes).map_err(damaged)?;
         let mut dense = BTreeMap::new();
         for (name, tensor) in tensors.tensors() {
             if tensor.dtype() != Dtype::F32 {
                 return Err(self.damaged(DENSE_FILE, &format!("{name} is not F32")));
             }
             let shape = tensor.shape().iter().map(|&length| length as u64).collect();
-            dense.insert(name, DenseTensor { shape, values: floats(tensor.data()).collect() });
+            let has_parts_first = match header.metadata().as_ref().and_then(|all| all.get(&name)) {
+                Some(mark) if mark == version_1::PARTS_FIRST => Some(true),
+                _ if version_1::holds_parts(&name) => self.is_version_1,
+                _ => Some(false),
+            };
+            let values = floats(tensor.data()).collect();
+            dense.insert(name, DenseTensor { shape, values, has_parts_first });
         }
         Ok(dense)
     }

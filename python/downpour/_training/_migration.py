@@ -15,7 +15,13 @@ from downpour._base._device import Floats, floats
 from downpour._training import _exact
 from downpour._training._mirror import Mirror
 from downpour._training._session import Session
-from downpour._training._variables import Definition, MergedBuffer, variable_name
+from downpour._training._variables import (
+    Definition,
+    MergedBuffer,
+    PackedBuffer,
+    Variable,
+    variable_name,
+)
 from downpour.data._item_side import ItemSide
 from downpour.data._keys import Keys
 from downpour.errors import UsageError
@@ -24,7 +30,7 @@ from downpour.nn._migration import STATISTICS, HasNamedInputs
 from downpour.nn._stamp import Checkpoint, Stamp
 
 #: See `DenseLayout` in crates/engine/src/lifecycle/saved/lift.rs.
-_Stored = Mapping[str, tuple[list[int], bool]]
+_Stored = Mapping[str, tuple[list[int], bool, list[float] | None]]
 _LAST: Definition = ("last", {"parts": 1}, {})
 #: The loop record of a job whose withdrawn network only `job.export` can convert again.
 _NEEDS_EXPORT = "network-needs-export"
@@ -62,11 +68,60 @@ def _widened(prefix: str, module: HasNamedInputs, stored: _Stored) -> Iterator[_
     yield change._replace(initial=floats(statistics))
 
 
+def _buffers_with_parts(mirror: Mirror, stored: _Stored) -> list[Variable]:
+    buffers = (*mirror.merged_buffers, *mirror.exact_buffers)
+    return [one for one in buffers if one.has_parts and one.name in stored]
+
+
+def _readings(buffer: Variable, shape: list[int], values: list[float]) -> dict[bool, Tensor]:
+    """Returns the parts that the values can stand for, by whether they have the old layout."""
+    own = buffer.encode()
+    dtype = torch.int16 if isinstance(buffer, PackedBuffer) else buffer.tensor.dtype
+    stored = torch.tensor(values, dtype=torch.float32, device="cpu").view(shape)
+    valid = {
+        is_old: parts
+        for is_old, parts in {True: stored.movedim(0, -1), False: stored}.items()
+        if parts.shape[-1:] == own.shape[-1:]
+        and _exact.encode(_exact.decode(parts, dtype)).equal(parts)
+    }
+    return {is_old: parts for is_old, parts in valid.items() if parts.shape == own.shape} or valid
+
+
+def _with_version(mirror: Mirror, source: _Stored) -> _Stored:
+    """Finds the layout of the buffers of an export that does not show its version.
+
+    Raises:
+        UsageError: Both layouts are possible, and give a buffer different values.
+    """
+    readings = {}
+    for buffer in _buffers_with_parts(mirror, source):
+        shape, is_old, values = source[buffer.name]
+        *size, parts = buffer.encode().shape
+        if values is None and not is_old and shape == [parts, *size] and shape[-1] != parts:
+            # The first builds of version 3 exported an old checkpoint without a mark.
+            return {name: (own[0], True, None) for name, own in source.items()}
+        if values is not None and (own := _readings(buffer, shape, values)):
+            readings[buffer.name] = own
+    # One release has written all of them, so any buffer can decide for the others.
+    possible = {True, False}.intersection(*readings.values())
+    decided = dict(source)
+    for name, own in readings.items():
+        layouts = possible or set(own)
+        if len(layouts) > 1 and not own[True].equal(own[False]):
+            raise UsageError(
+                f"the export does not show whether it has format version 1 or 2, which give {name} "
+                "different values; warm-start from a checkpoint of its job, or set the buffer in "
+                f"the model and pass warm_start_variables=['!{name}'], each with fresh=True"
+            )
+        decided[name] = (source[name][0], layouts == {True}, None)
+    return decided
+
+
 def _transposed(mirror: Mirror, stored: _Stored) -> Iterator[_Change]:
     """The parts of a buffer were its first dimension, and had the rule of an average."""
-    for buffer in (*mirror.merged_buffers, *mirror.exact_buffers):
-        shape, is_averaged = stored.get(buffer.name, ([], False))
-        if buffer.has_parts and is_averaged and len(shape) > 1:
+    for buffer in _buffers_with_parts(mirror, stored):
+        shape, is_old, _ = stored[buffer.name]
+        if is_old and len(shape) > 1:
             rule = buffer.definition() if isinstance(buffer, MergedBuffer) else _LAST
             yield _Change.of(buffer.name, _indices(shape).movedim(0, -1), rule)
 
@@ -104,7 +159,7 @@ def lift_job(session: Session, root: nn.Module, mirror: Mirror, trains: bool) ->
     Raises:
         UsageError: The model cannot compute what the job's did, or the job cannot change.
     """
-    source = _native.warm_start_layout(session.native)
+    source = _with_version(mirror, _native.warm_start_layout(session.native))
     _native.lift_warm_start(session.native, _changes(root, mirror, source))
     stored = _native.dense_layout(session.native)
     _require_layers(session, root, stored)

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use downpour_core::cluster::attachment::AttachmentName;
+use downpour_core::model::optimizer::Rule;
+use downpour_core::model::spec::VariableSpec;
 use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::protocol::task_queue::RunKey;
 use downpour_proto::convert::attachment::name_of;
@@ -21,6 +23,9 @@ use crate::manifest::Manifest;
 use crate::name::{CheckpointName, ownership_epoch};
 use crate::repository::Repository;
 use crate::{Error, Malformed};
+
+/// In the metadata of an export's dense file, the value for a variable that [`has_parts_first`].
+pub const PARTS_FIRST: &str = "parts-first";
 
 pub(super) fn lift(kind: Document, document: &mut Value) -> Result<(), Malformed> {
     match kind {
@@ -64,11 +69,32 @@ fn lift_loaders(state: &mut Value) {
     state["is_inherited"] = false.into();
 }
 
-/// Returns true if version 1 wrote the export with this description. Only a network shows that.
+/// Returns whether version 1 wrote the export with this description. Without a table or a network,
+/// it looks like one of version 2.
 #[must_use]
-pub fn wrote_export(description: &[u8]) -> bool {
+pub fn wrote_export(description: &[u8]) -> Option<bool> {
     let description: Value = serde_json::from_slice(description).unwrap_or_default();
-    description["onnx"].get("fingerprint").is_some()
+    let has = |object: &Value, field| object.get(field).is_some();
+    let table = description["tables"].as_object().and_then(|tables| tables.values().next());
+    if has(&description, "format") || has(&description["onnx"], "response") {
+        Some(false)
+    } else if has(&description["onnx"], "fingerprint") {
+        Some(true)
+    } else {
+        table.map(|table| has(table, "bf16"))
+    }
+}
+
+/// Returns true for a variable that holds the parts of a buffer's elements.
+#[must_use]
+pub fn holds_parts(name: &str) -> bool {
+    name.ends_with("/parts")
+}
+
+/// Returns true for a buffer of version 1. Its parts are its first dimension, and not its last.
+#[must_use]
+pub fn has_parts_first(variable: &VariableSpec) -> bool {
+    holds_parts(&variable.name) && matches!(variable.optimizer.rule, Rule::Average(_))
 }
 
 /// Returns the content of the attachment `run-files` as little-endian IDs. Version 1 has a

@@ -19,13 +19,13 @@ impl Job {
         let specs = state.view.variables.iter().map(|variable| &variable.spec);
         let dense = specs.filter_map(|spec| {
             let Shape::Dense(dense) = &spec.shape else { return None };
-            Some((spec.name.clone(), (dense.shape.clone(), is_averaged(&spec.optimizer))))
+            Some((spec.name.clone(), (dense.shape.clone(), is_averaged(&spec.optimizer), None)))
         });
         dense.collect()
     }
 
     /// Like [`Job::dense_layout`], for the source of this process's unfinished warm start. Without
-    /// one, the result is empty.
+    /// one, the result is empty. Only the variables that it selects have values.
     ///
     /// # Errors
     /// Fails if the source cannot be opened.

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use downpour_checkpoint::migration::DenseChange;
+use downpour_core::model::pattern;
 use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
 use downpour_model::ModelSpec;
@@ -52,6 +53,14 @@ impl WarmStart {
     fn definition(&self, pinned: Option<PinnedSource>) -> WarmStartDefinition {
         let Self { source, variables, overlap, .. } = self.clone();
         WarmStartDefinition { source, variables, overlap, pinned }
+    }
+
+    /// Returns true if the patterns allow a variable to be taken.
+    fn selects(&self, name: &str) -> bool {
+        let mut excluded = self.variables.iter().filter_map(|text| text.strip_prefix('!'));
+        let mut included = self.variables.iter().filter(|text| !text.starts_with('!')).peekable();
+        !excluded.any(|text| pattern::matches(text, name))
+            && (included.peek().is_none() || included.any(|text| pattern::matches(text, name)))
     }
 
     /// Opens the source, at the version with which the copy has begun.
@@ -212,7 +221,11 @@ impl WarmStarter {
         let Some((definition, false)) = warm_start(&self.connection.claims()?)? else {
             return Ok(DenseLayout::new());
         };
-        Ok(own.open(&self.connection, definition.pinned.as_ref())?.dense_layout())
+        let mut layout = own.open(&self.connection, definition.pinned.as_ref())?.dense_layout()?;
+        for (name, (_, _, values)) in &mut layout {
+            values.take_if(|_| !own.selects(name));
+        }
+        Ok(layout)
     }
 
     pub(crate) fn set_changes(&self, changes: Vec<DenseChange>) {

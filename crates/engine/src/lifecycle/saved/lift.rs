@@ -9,8 +9,9 @@ use super::{Piece, SavedModel, SavedVariable, Storage, VariableShape};
 use crate::{Error, Result};
 
 /// The shape of each dense variable, and whether it is stored as the buffers of format version 1
-/// were, which the servers averaged.
-pub type DenseLayout = BTreeMap<String, (Vec<u64>, bool)>;
+/// were, which the servers averaged. A buffer of an export that does not show its version also has
+/// its values, from which the model may tell.
+pub type DenseLayout = BTreeMap<String, (Vec<u64>, bool, Option<Vec<f32>>)>;
 
 /// A change of a [`SavedModel`]'s variable, and the number of weights that are stored for it.
 pub(super) struct Lift {
@@ -23,14 +24,20 @@ pub(crate) fn is_averaged(optimizer: &OptimizerSpec) -> bool {
 }
 
 impl SavedModel {
-    pub(in crate::lifecycle) fn dense_layout(&self) -> DenseLayout {
-        let is_old = matches!(&self.storage, Storage::Export(export) if export.is_version_1());
+    pub(in crate::lifecycle) fn dense_layout(&self) -> Result<DenseLayout> {
+        if let Storage::Export(export) = &self.storage {
+            let dense = export.dense()?.into_iter().map(|(name, tensor)| {
+                let undecided = tensor.has_parts_first.is_none().then_some(tensor.values);
+                (name, (tensor.shape, tensor.has_parts_first == Some(true), undecided))
+            });
+            return Ok(dense.collect());
+        }
         let dense = self.variables.iter().filter_map(|(name, saved)| {
             let VariableShape::Dense(shape) = &saved.shape else { return None };
-            let is_old = saved.optimizer.as_ref().map_or(is_old, is_averaged);
-            Some((name.clone(), (shape.clone(), is_old)))
+            let is_old = saved.optimizer.as_ref().is_some_and(is_averaged);
+            Some((name.clone(), (shape.clone(), is_old, None)))
         });
-        dense.collect()
+        Ok(dense.collect())
     }
 
     /// Makes [`SavedModel::variables`] and every read show the model with `changes`.

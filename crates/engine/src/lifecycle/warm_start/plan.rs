@@ -104,7 +104,7 @@ impl Plan {
                 }
                 continue;
             }
-            if any(&excluded) || !(included.is_empty() || any(&included)) {
+            if !warm_start.selects(name) {
                 plan.fresh.insert(name.clone(), "it was not selected".into());
                 continue;
             }
