@@ -74,7 +74,14 @@ pub struct Config {
     /// When a shard has lost all replicas, return only that shard to the last checkpoint and let
     /// the workers go on, unless a loader can train the lost updates again. The model then mixes
     /// two moments (default: restore the whole job)
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        value_name = "BOOL"
+    )]
     pub partial_rollback: bool,
     /// Time without a renewal after which a session is closed, in milliseconds
     #[arg(long, value_name = "MS")]
@@ -117,7 +124,14 @@ pub struct Config {
     pub tls_dir: Option<PathBuf>,
     /// On the ports without TLS, admit only processes of this machine that run as the same user or
     /// as root
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        value_name = "BOOL"
+    )]
     pub own_user_only: bool,
     /// Address to serve the read-only web dashboard on. It has no encryption or authentication, so
     /// an address other than loopback requires --insecure (default: disabled)

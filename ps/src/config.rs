@@ -30,13 +30,27 @@ pub struct Config {
     pub zone: String,
     /// Accept replicas on startup even if this name was cordoned or drained. Use this for servers
     /// that are drained whenever they stop
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        value_name = "BOOL"
+    )]
     pub uncordon: bool,
     /// Declare that no earlier process with this name is still running. A StatefulSet guarantees
     /// this unless a pod is force-deleted. Without this option, a server cannot take the name of an
     /// unreachable server that has the last replica of a shard, unless it has the same address and
     /// runs on the same machine with no reboot in between
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        value_name = "BOOL"
+    )]
     pub exclusive_name: bool,
     /// Time allowed after SIGTERM or SIGINT to checkpoint or hand over the jobs whose last replicas
     /// are on this server, in milliseconds. 0 stops without saving
@@ -117,7 +131,14 @@ pub struct Config {
     pub tls_dir: Option<PathBuf>,
     /// On the ports without TLS, admit only processes of this machine that run as the same user or
     /// as root
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        action = clap::ArgAction::Set,
+        value_name = "BOOL"
+    )]
     pub own_user_only: bool,
     /// Options shared by all server binaries
     #[command(flatten)]

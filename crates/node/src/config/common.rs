@@ -20,7 +20,14 @@ pub struct Common {
     pub http: Option<String>,
     /// Allow listening on non-loopback addresses, although traffic is neither encrypted nor
     /// authenticated
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        action = ArgAction::Set,
+        value_name = "BOOL"
+    )]
     pub insecure: bool,
     /// Log level, or filter directives such as `info,downpour_ps=debug`
     #[arg(long, value_name = "FILTER")]
@@ -37,7 +44,14 @@ pub struct Common {
     pub shutdown_ms: u64,
     /// Ignore signals, and stop at the first line or the end of stdin. The line `save` acts as
     /// SIGTERM does. psctl uses this to stop its processes in order
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, value_name = "BOOL")]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        action = ArgAction::Set,
+        value_name = "BOOL"
+    )]
     pub supervised: bool,
 }
 

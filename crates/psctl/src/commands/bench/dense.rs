@@ -26,10 +26,20 @@ pub(crate) struct Args {
     #[command(flatten)]
     target: Target,
     /// Tensor size, in megabytes (10^6 bytes)
-    #[arg(long, value_name = "MEGABYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "MEGABYTES",
+        default_value_t = 100,
+        value_parser = clap::value_parser!(u32).range(1..=10_000)
+    )]
     mb: u32,
     /// Floats per block
-    #[arg(long, value_name = "COUNT", default_value_t = BLOCK_FLOATS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=i64::from(BLOCK_FLOATS_MAX)))]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = BLOCK_FLOATS_DEFAULT,
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(BLOCK_FLOATS_MAX))
+    )]
     block_floats: u32,
     /// Number of measured steps, after one warm-up step; medians are reported
     #[arg(long, value_name = "COUNT", default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..))]

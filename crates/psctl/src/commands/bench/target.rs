@@ -21,7 +21,12 @@ pub(super) struct Target {
     #[command(flatten)]
     source: ClusterSource,
     /// Number of servers, with --local [default: the value of --replicas]
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64), conflicts_with = "coordinators")]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        value_parser = clap::value_parser!(u16).range(1..=64),
+        conflicts_with = "coordinators"
+    )]
     servers: Option<u16>,
     /// Directory with the Downpour binaries, with --local [default: the directory of this program]
     #[arg(long, value_name = "DIR", conflicts_with = "coordinators")]

@@ -31,7 +31,12 @@ pub(crate) struct Args {
     checkpoint: Option<String>,
     /// Delete all but the latest COUNT checkpoints (at least 1) and those they depend on; use
     /// --checkpoint to delete the last one
-    #[arg(long, value_name = "COUNT", conflicts_with = "checkpoint", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        conflicts_with = "checkpoint",
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     keep: Option<u32>,
     /// Confirm the deletion (required)
     #[arg(long, short)]

@@ -31,7 +31,12 @@ pub(crate) struct Args {
     #[arg(long, value_name = "LOCATION", required_unless_present_any = ["off", "by_workers"])]
     to: Option<Location>,
     /// Time between the starts of consecutive checkpoints
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, required_unless_present_any = ["off", "by_workers", "every_steps"])]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = humantime::parse_duration,
+        required_unless_present_any = ["off", "by_workers", "every_steps"]
+    )]
     every: Option<Duration>,
     /// Steps of the fastest worker between the starts of consecutive checkpoints; servers report
     /// progress every 2 seconds
