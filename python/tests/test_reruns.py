@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import sys
 from contextlib import closing, suppress
 
 import numpy as np
@@ -123,6 +124,52 @@ def test_a_fold_with_a_step_limit_has_not_failed(cluster, job, clicks):
         folds.evaluate(clicks, SCHEMA, outputs="logits", progress=False)
         with pytest.raises(downpour.UsageError, match="already trained"):
             folds.optimizer(Net())
+
+
+@pytest.mark.parametrize("way", ["break", "islice", "closing", "next"])
+def test_a_fold_that_leaves_its_loader_has_not_failed(cluster, job, clicks, way):
+    with cluster.job(job.name) as folds:
+        model = Net()
+        optimizer = folds.optimizer(model)
+        loader = folds.loader(clicks, SCHEMA, 8)
+        if way == "break":
+            for batch in loader:
+                train(model, optimizer, [batch])
+                break
+        elif way == "next":
+            train(model, optimizer, [next(_kept := iter(loader))])
+        else:
+            first = leave_after(2, loader) if way == "closing" else itertools.islice(loader, 2)
+            train(model, optimizer, first)
+        with pytest.raises(downpour.UsageError, match="already trained"):
+            folds.optimizer(Net())
+
+
+@pytest.mark.parametrize("way", ["for", "generator", "closing", "notebook"])
+def test_a_new_model_resumes_after_a_caught_error(cluster, job, clicks, way, monkeypatch):
+    def crash(batches):
+        for batch in batches():
+            train(model, optimizer, [batch])
+            raise CrashError
+
+    with cluster.job(job.name) as cell:
+        model = Net()
+        optimizer = cell.optimizer(model)
+        loader = cell.loader(clicks, SCHEMA, 8)
+        try:
+            if way == "closing":
+                with closing(iter(loader)) as read:
+                    crash(lambda: read)
+            elif way == "notebook":
+                kept = iter(loader)
+                crash(lambda: kept)
+            else:
+                crash(lambda: loader if way == "for" else (batch for batch in loader))
+        except CrashError as error:
+            if way == "notebook":
+                monkeypatch.setattr(sys, "last_value", error, raising=False)
+        cell.fit(Net(), clicks, SCHEMA, batch_size=8)
+        assert cell.progress == ROWS
 
 
 def test_a_shared_frozen_module_does_not_hide_a_new_model(cluster, job):

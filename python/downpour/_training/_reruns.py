@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 from torch import nn
 
 from downpour import _native
+from downpour._training._failures import FailureWatch
 from downpour.errors import UsageError
 
 #: The options that decide what a loop trains, by their names in a message.
@@ -23,8 +24,10 @@ class Training:
     """What one worker of a connection has done with a job, through all of its sessions."""
 
     has_steps: bool = False
-    #: Whether the last loop has not come to its end, so that a new model is there to resume it.
+    #: Whether the last loop has failed, so that a new model is there to resume it.
     is_interrupted: bool = False
+    #: Watches the last iteration over a training loader, until it ends or is closed.
+    open_loader: FailureWatch | None = None
     #: The modules with weights that the worker has given to the job, and whether they trained.
     modules: weakref.WeakKeyDictionary[nn.Module, bool] = field(
         default_factory=weakref.WeakKeyDictionary
@@ -46,7 +49,9 @@ class Training:
         known = [module for module in trained if module in self.modules]
         # Folds may share a frozen part, such as a pretrained encoder.
         is_new = len(known) < len(trained) and not any(trained[module] for module in known)
-        return self.has_steps and not self.is_interrupted and is_new
+        # A traceback or a variable may keep the iterator of a loop that has failed.
+        has_failed = self.open_loader is not None and self.open_loader.has_new_error()
+        return self.has_steps and not (self.is_interrupted or has_failed) and is_new
 
 
 class _Untrained(NamedTuple):

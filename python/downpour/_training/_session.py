@@ -15,6 +15,7 @@ from downpour._base import _signals
 from downpour._base._device import Download, Floats
 from downpour._base._torch_private import profiled
 from downpour._training._computation import Computation
+from downpour._training._failures import FailureWatch
 from downpour._training._late_push import Gradients, LatePush
 from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
 from downpour._training._reruns import LoopRecords, Training
@@ -111,7 +112,7 @@ class Session:
         self.training = training
         self.records = LoopRecords(name, index)
         #: Stands for the iteration over a training loader that is running.
-        self._iteration: object = None
+        self.iteration: object = None
         #: Whether the last loop over a loader or `prefetch` has not come to its end.
         self._is_in_mid_loop = False
         self._loop: Loop | None = None
@@ -206,16 +207,23 @@ class Session:
 
     @contextmanager
     def running_loader(self) -> Iterator[None]:
-        """Covers one iteration over a training loader, which counts as failed until its end."""
-        iteration = self._iteration = object()
-        self.training.is_interrupted = True
+        """Covers one iteration over a training loader, and notes whether it has failed."""
+        training = self.training
+        watch = self.iteration = training.open_loader = FailureWatch()
         try:
             yield
             self.note_end_of_loop()
+        except BaseException as error:
+            if training.open_loader is watch:
+                is_left = isinstance(error, GeneratorExit)
+                training.is_interrupted |= not is_left or watch.is_closed_by_error()
+            raise
         finally:
             # An iterator that the program has left may be closed during the next one.
-            if self._iteration is iteration:
-                self._iteration = None
+            if training.open_loader is watch:
+                training.open_loader = None
+            if self.iteration is watch:
+                self.iteration = None
                 self.records.run = None
 
     def note_end_of_loop(self) -> None:
@@ -226,8 +234,8 @@ class Session:
     def use_model(self, use: Literal["evaluate", "export"]) -> None:
         """Notes that the program takes the model for a result. Fails if it is not the new one."""
         self.records.require_trained(use)
-        # A loader that was left by `break` has not failed, although it looks the same.
-        self.training.is_interrupted &= self._iteration is not None
+        # A program that goes on to its results has dealt with the error of its loop.
+        self.training.is_interrupted &= self.iteration is not None
 
     def is_training_with(self, loop: Loop) -> bool:
         return self._loop is loop
@@ -327,7 +335,7 @@ class Session:
         self.saves.has_finished_loop = False
         self.records.note_work()
         self.training.has_steps = True
-        self.training.is_interrupted = self._iteration is not None
+        self.training.is_interrupted = False
 
     def has_fixed_rounds(self) -> bool:
         """Returns whether the job's mode has rounds that wait for all workers, as "sync" has."""
