@@ -2,7 +2,6 @@
 
 import copy
 import re
-import warnings
 from collections import defaultdict
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
@@ -13,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor, UntypedStorage, nn
 
+from downpour import _rechub
 from downpour._base import _check, _torch_private
 from downpour._job import Job
 from downpour._training import _model
@@ -83,13 +83,7 @@ def convert(model: _Model, *, exclude: Iterable[str | nn.Module] = ()) -> _Model
     for path, module in chosen.items():
         if obstacle := _obstacle(module, users[module.weight], chosen, tenants[memories[module]]):
             raise ValueError(f"cannot convert {path}, because {obstacle}; add it to `exclude`")
-    # That library finds tables by their class, so its penalty never reaches `reject_gradient`.
-    if any(type(module).__module__.startswith("torch_rechub.") for module in modules.values()):
-        warnings.warn(
-            "torch-rechub's trainers do not apply embedding_l1 and embedding_l2 to converted "
-            "tables; use the weight_decay of the sparse rule",
-            stacklevel=2,
-        )
+    _rechub.guard_penalty(modules.values())
     names = _table_names(chosen, modules.values())
     replacements = {
         module: _replacement(module, names[module.weight], users[module.weight].values())

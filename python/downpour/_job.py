@@ -549,7 +549,8 @@ class Job:
             pipeline_depth: As for `loader`.
 
         Raises:
-            UsageError: `optimizer` was not called first, or the model has no table.
+            UsageError: `optimizer` was not called first, or the model has no table. A loop raises
+                it if a discarded wrapper of its iterator, such as a `map`, has taken batches along.
 
         Examples:
             >>> job, items = cluster.job("prefetched"), downpour.nn.Embedding("item", 4)

@@ -169,6 +169,29 @@ def test_model_follows_its_twin_and_is_served(cluster, tmp_path, monkeypatch, fi
     assert downpour.metrics.auc(found, clicks) > 0.7
 
 
+@pytest.mark.parametrize("penalty", ["embedding_l1", "embedding_l2", "dense_l2"])
+def test_a_penalty_of_rechub_is_applied_or_refused(job, penalty):
+    from torch_rechub.basic.features import SparseFeature
+    from torch_rechub.models.ranking import DCN
+    from torch_rechub.trainers import CTRTrainer
+
+    def fit(job):
+        torch.manual_seed(0)
+        model = DCN([SparseFeature("user", IDS, 4)], 1, {"dims": [4]})
+        batches = [({"user": torch.arange(8)}, torch.arange(8.0) % 2)] * 3
+        options = {"regularization_params": {penalty: 0.5}, "n_epoch": 1}
+        trainer = CTRTrainer(model, lambda _: optimizer_for(model, job), {}, **options)
+        trainer.fit(batches)
+        return np.ravel(trainer.predict(model, batches))
+
+    if penalty == "dense_l2":
+        np.testing.assert_allclose(fit(job), fit(None), atol=1e-4)
+    else:
+        with pytest.raises(downpour.UsageError, match="weight_decay of the sparse rule"):
+            fit(job)
+        assert np.isfinite(fit(None)).all()
+
+
 def test_guide_runs_with_five_changed_lines_per_library(tmp_path):
     page = "guides/model-libraries.md"
     diffs = re.findall(r"```diff(.*?)```", (DOCS / page).read_text(), re.DOTALL)

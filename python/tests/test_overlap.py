@@ -3,6 +3,7 @@
 import itertools
 import signal
 import weakref
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -181,15 +182,44 @@ def test_prefetch_keeps_what_it_has_read_from_each_iterator(job):
     assert sorted(seen) == list(range(20))
 
 
+@pytest.mark.filterwarnings("error")
 def test_prefetch_frees_an_iterator_that_the_program_has_discarded(job):
     job.optimizer(Net())
     rows = (row for row in range(10))
     reference = weakref.ref(rows)
     next(iter(job.prefetch(rows, lambda row: {"t": [row]})))
     del rows
-    with pytest.warns(RuntimeWarning, match="iterator that the program has discarded"):
-        list(job.prefetch([1], lambda row: {"t": [row]}))
+    list(job.prefetch([1], lambda row: {"t": [row]}))
     assert reference() is None
+
+
+def generated(holder):
+    for row in holder.rows:
+        yield row + 1
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda holder: map(abs, holder.rows),
+        lambda holder: (row for _, row in enumerate(holder.rows)),
+        lambda holder: itertools.chain(holder.rows, [1]),
+        generated,
+    ],
+)
+def test_prefetch_refuses_to_skip_what_a_wrapper_has_taken(job, wrap, is_shared):
+    def first():
+        return list(itertools.islice(job.prefetch(wrap(holder), lambda row: {"t": [row]}), 2))
+
+    job.optimizer(Net())
+    holder = SimpleNamespace(rows=iter(range(50)) if is_shared else range(50))
+    rows = first()
+    if is_shared:
+        with pytest.raises(downpour.UsageError, match="keep the wrapper"):
+            first()
+    else:
+        assert first() == rows
 
 
 def test_the_loader_and_the_profiler_show_where_time_goes(job, clicks):

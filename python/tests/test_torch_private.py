@@ -27,6 +27,12 @@ def trace(function, *tensors):
     return torch.export.export(Traced(), (list(tensors),), dynamic_shapes=[shapes], strict=False)
 
 
+def test_only_persistent_workers_share_their_iterator():
+    loader = torch.utils.data.DataLoader(range(2), num_workers=1, persistent_workers=True)
+    assert iter(loader) is iter(loader) and _torch_private.is_reset_by_its_loader(iter(loader))
+    assert not _torch_private.is_reset_by_its_loader(iter(torch.utils.data.DataLoader(range(2))))
+
+
 def test_no_other_module_uses_a_private_name():
     members = {*vars(nn.Module()), "_base", "_version", "_orig_mod", "shape_env"} - {"training"}
     imports = r"\btorch[\w.]*(\.| import (.*, )?)_[A-Za-z]"

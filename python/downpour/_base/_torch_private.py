@@ -301,6 +301,11 @@ def is_called_by_initializer() -> bool:
     return sys._getframe(2).f_globals is vars(nn.init)
 
 
+def is_reset_by_its_loader(iterator: object) -> bool:
+    """Returns whether a `DataLoader` starts this same iterator anew for each epoch."""
+    return getattr(iterator, "_persistent_workers", False) is True
+
+
 def is_unscaling(function: object) -> bool:
     """Returns whether a gradient scaler checks its list of gradients with this function."""
     return function is torch._amp_foreach_non_finite_check_and_unscale_

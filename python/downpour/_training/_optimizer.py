@@ -378,7 +378,8 @@ class Optimizer(torch.optim.Optimizer):
             ClusterError: This or an earlier push failed.
             UsageError: A schedule counts samples, and such a model needs `samples` for that. Or
                 `torch.nn.utils` has clipped only this worker's part of a synchronous gradient, or
-                a loader has resumed and the program's scheduler has started over.
+                the program's scheduler has started over in a loader that resumes, or counts
+                only its own steps in one that other workers share.
         """
         samples = _check.optional_integer("samples", samples)
         result = None

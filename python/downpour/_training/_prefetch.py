@@ -1,24 +1,51 @@
 """Pulls the rows of a program's own batches ahead of their steps, for `Job.prefetch`."""
 
+import gc
+import io
 import itertools
 import sys
-import warnings
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
 from dataclasses import dataclass
+from types import CellType, GeneratorType
 from typing import Any, Generic, TypeVar, cast
 
 import numpy as np
 
 from downpour import _native
+from downpour._base import _torch_private
 from downpour._training._model import AttachedModel
 from downpour.data._keys import Ids, Keys, flatten, is_nested, to_keys
+from downpour.errors import UsageError
 from downpour.nn import EmbeddingBagCollection
 from downpour.nn._jagged import Jagged, JaggedFeatures
 
 OwnBatch = TypeVar("OwnBatch")
 #: The IDs of each table, or the input of an `EmbeddingBagCollection`.
 BatchIds = Mapping[str, Ids] | JaggedFeatures
+#: A longer container in an iterator holds data, and not the iterators that it wraps.
+_WRAPPED_MAX = 64
+
+
+def _wrapped(source: Iterator[object]) -> list[Iterator[object]]:
+    """Returns the iterators from which `map`, a generator or the like may take its items."""
+    found: dict[int, Iterator[object]] = {}
+    seen = {id(source)}
+    holders: list[object] = [source]
+    for holder in holders:
+        members = gc.get_referents(holder)
+        if isinstance(holder, GeneratorType) and (frame := holder.gi_frame) is not None:
+            members += [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
+        for member in (own for own in members if id(own) not in seen):
+            seen.add(id(member))
+            if issubclass(kind := type(member), Iterator):
+                is_output = isinstance(member, io.IOBase) and (member.closed or member.writable())
+                if not (is_output or _torch_private.is_reset_by_its_loader(member)):
+                    found[id(member)] = member
+                    holders.append(member)
+            elif kind is CellType or (kind in (tuple, list, dict) and len(member) <= _WRAPPED_MAX):
+                holders.append(member)
+    return list(found.values())
 
 
 class ReadAhead(Generic[OwnBatch]):
@@ -30,6 +57,8 @@ class ReadAhead(Generic[OwnBatch]):
         self.has_ended = False
         #: What the source has raised. It is due after `batches`.
         self.error: Exception | None = None
+        #: The number of batches that were read ahead through a wrapper, which is gone with them.
+        self.lost = 0
 
     def references(self) -> int:
         return sys.getrefcount(self.source)
@@ -62,15 +91,34 @@ class Unfinished:
     def _drop_discarded(self) -> None:
         """Frees the iterators that the program no longer has. Many allow no weak reference."""
         unshared = ReadAhead(iter([None])).references()
-        for ahead in [own for own in self._by_id.values() if own.references() <= unshared]:
-            self.finish(ahead)
-            if ahead.batches:
-                message = (
-                    f"job.prefetch had read {len(ahead.batches)} batches ahead from an iterator "
-                    "that the program has discarded; if that took them from another one, pass the "
-                    "other one instead, or wrap it in itertools.islice in place of a `break`"
-                )
-                warnings.warn(message, RuntimeWarning, stacklevel=4)
+        # Freeing one iterator may leave those that it has wrapped without an owner.
+        while key := next(
+            (key for key, own in self._by_id.items() if own.references() <= unshared), None
+        ):
+            self._discard(self._by_id.pop(key))
+
+    def _discard(self, ahead: ReadAhead[Any]) -> None:
+        for inner in _wrapped(ahead.source) if ahead.batches else ():
+            self._by_id.setdefault(id(inner), ReadAhead(inner)).lost += len(ahead.batches)
+
+    def require_no_gap(self, ahead: ReadAhead[OwnBatch]) -> None:
+        """Fails once if a pass goes on with an iterator that has lost batches.
+
+        Call it after a `fill`, because a generator finds its iterators only when it runs.
+        """
+        if not any(own.lost for own in self._by_id.values()):
+            return
+        known = [self._by_id.get(id(own)) for own in (ahead.source, *_wrapped(ahead.source))]
+        gaps = [own for own in known if own is not None and own.lost]
+        if gaps:
+            lost = max(own.lost for own in gaps)
+            for own in gaps:
+                own.lost = 0
+            raise UsageError(
+                f"job.prefetch had read {lost} batches ahead through a wrapper of this iterator, "
+                "which the program has discarded, so they would never be trained; keep the wrapper "
+                "and pass it again, or limit it with itertools.islice in place of a `break`"
+            )
 
     def finish(self, ahead: ReadAhead[OwnBatch]) -> None:
         self._by_id.pop(id(ahead.source), None)
@@ -103,6 +151,8 @@ class Prefetched(Generic[OwnBatch]):
         announced = 0
         number = None
         try:
+            ahead.fill(1)
+            self.unfinished.require_no_gap(ahead)
             while True:
                 ahead.fill(depth + 1)
                 for later in itertools.islice(ahead.batches, announced, None):
