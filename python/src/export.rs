@@ -156,6 +156,7 @@ pub(crate) fn prune_checkpoints(
 }
 
 /// Protects a checkpoint from default retention for good, and from any other for some time.
+/// Without the right to write, it accepts a checkpoint that default retention keeps anyway.
 #[pyfunction]
 pub(crate) fn keep_checkpoint(
     py: Python<'_>,
@@ -166,8 +167,17 @@ pub(crate) fn keep_checkpoint(
     in_store(py, async move || {
         let repository = Repository::new(Store::open(&uri, Access::Read)?);
         let name = CheckpointName::new(name)?;
-        repository.mark_requested(&job, &name).await?;
-        Ok(repository.keep(&job, &name, Duration::from_secs(seconds)).await.map(drop)?)
+        let protected = async {
+            repository.mark_requested(&job, &name).await?;
+            repository.keep(&job, &name, Duration::from_secs(seconds)).await
+        };
+        let protected = protected.await;
+        // Retention may have come first.
+        let manifest = repository.manifest(&job, &name).await?;
+        match protected {
+            Err(error) if manifest.is_automatic() => Err(error.into()),
+            _ => Ok(()),
+        }
     })
 }
 

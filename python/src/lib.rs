@@ -146,7 +146,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(location::restore_slashes, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::metric, module)?)?;
     module.add_function(wrap_pyfunction!(metrics::class_metric, module)?)?;
-    module.add_function(wrap_pyfunction!(program::has_initializer, module)?)?;
+    module.add_function(wrap_pyfunction!(program::initializer, module)?)?;
+    module.add_function(wrap_pyfunction!(program::add_map_features, module)?)?;
     module.add_function(wrap_pyfunction!(program::loop_records, module)?)?;
     module.add_function(wrap_pyfunction!(program::set_loop_record, module)?)?;
     module.add_function(wrap_pyfunction!(migration::check_format, module)?)?;

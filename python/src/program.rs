@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use downpour_engine::Init;
 use pyo3::prelude::*;
 
-use crate::error::raise;
 use crate::job::Job;
-use crate::spec::TableDefinition;
 
 /// See [`downpour_engine::Job::loop_records`].
 #[pyfunction]
@@ -25,9 +24,23 @@ pub(crate) fn set_loop_record(
     job.0.wait(py, move |shared| shared.explain(shared.job.set_loop_record(&key, value.as_deref())))
 }
 
-/// See [`downpour_engine::Job::has_initializer`].
+/// See [`downpour_engine::Job::initializer`]. Returns its kind and its two parameters.
 #[pyfunction]
-pub(crate) fn has_initializer(py: Python<'_>, job: &Job, table: TableDefinition) -> PyResult<bool> {
-    let job = &job.0.get(py)?.job;
-    raise(py, table.table().map(|spec| job.has_initializer(&table.0, spec)))
+pub(crate) fn initializer(
+    py: Python<'_>,
+    job: &Job,
+    table: &str,
+) -> PyResult<Option<(&'static str, f32, f32)>> {
+    Ok(job.0.get(py)?.job.initializer(table).map(|init| match init {
+        Init::Normal { mean, std } => ("normal", mean, std),
+        Init::Uniform { low, high } => ("uniform", low, high),
+        Init::Constant(value) => ("constant", value, 0.0),
+        Init::Zeros => ("constant", 0.0, 0.0),
+    }))
+}
+
+/// See [`downpour_engine::Job::add_map_features`].
+#[pyfunction]
+pub(crate) fn add_map_features(py: Python<'_>, job: &Job, names: Vec<String>) -> PyResult<()> {
+    job.0.wait(py, move |shared| shared.explain(shared.job.add_map_features(&names)))
 }

@@ -362,12 +362,36 @@ def test_a_follower_serves_the_classes_of_each_version(tmp_path):
         job.save()
 
         cluster.leave()
-        job = cluster.job(location, fresh=True, warm_start=location / JOB)
+        job = cluster.job(
+            location, fresh=True, warm_start=location / JOB, warm_start_variables=["*"]
+        )
         schema = SCHEMA | {"label": [ACTION | {"classes": CLASSES[::-1]}]}
         reordered = fit(job, downpour.models.DeepFM(schema, hidden=[4]), 3)
         check(expected, CLASSES)
         follower.obey("promote")
         check(reordered, CLASSES[::-1])
+
+
+@pytest.mark.parametrize("source", ["job", "checkpoint", "export"])
+def test_classes_are_checked_through_a_job_without_a_schema(cluster, job, tmp_path, source):
+    def train(source, classes, **options):
+        schema = SCHEMA | {"label": [ACTION | {"classes": classes}]}
+        with cluster.job("last", shards=1, warm_start=source, fresh=True, **options) as last:
+            last.fit(downpour.models.DeepFM(schema, hidden=[4]), events(64), batch_size=32)
+
+    job.fit(downpour.models.DeepFM(SCHEMA, hidden=[4]), events(64), batch_size=32)
+    with cluster.job("middle", shards=1, warm_start=job.name, fresh=True) as middle:
+        middle.optimizer(downpour.models.DeepFM(SCHEMA, hidden=[4]))
+        assert middle.schema is None
+        middle.save(tmp_path / "checkpoint")
+        middle.export(tmp_path / "export", weights_only=True)
+    source = "middle" if source == "job" else tmp_path / source
+    with pytest.raises(UsageError, match=r"label `action`.*classes.*warm_start_variables"):
+        train(source, CLASSES[::-1])
+    train(source, CLASSES)
+    train(source, CLASSES[::-1], warm_start_variables=["item"])
+    for name in ("middle", "last"):
+        cluster.delete_job(name)
 
 
 def stream(folder, frame, **options):

@@ -92,6 +92,41 @@ def test_a_model_for_predictions_needs_no_fill(cluster, job, tmp_path):
     cluster.delete_job(other.name)
 
 
+@pytest.mark.parametrize("way", ["resume", "another fill", "state dict", "late state dict"])
+def test_a_table_without_init_takes_that_of_its_job(cluster, job, tmp_path, way):
+    def new_table(fill=None, **options):
+        table = downpour.nn.Embedding("t", 2, **options)
+        if fill is not None:
+            nn.init.constant_(*table.parameters(), fill)
+        return table
+
+    def step(table, optimizer):
+        table(torch.tensor([1])).sum().backward()
+        optimizer.step()
+
+    rule = downpour.optim.SGD(0.25)
+    step(first := new_table(0.75), job.optimizer(first, rule))
+    job.save(tmp_path)
+    state = first.state_dict()
+    table = new_table(5 if way == "another fill" else None)
+    with cluster.job("loaded" if "state" in way else job.name, fresh=False) as later:
+        if way == "state dict":
+            table.load_state_dict(state)
+        optimizer = later.optimizer(table, rule)
+        if way == "late state dict":
+            table.load_state_dict(state)
+        step(table, optimizer)
+        assert later.table("t").read([1, 2]).tolist() == [[0.25] * 2, [0.75] * 2]
+        later.save(tmp_path / "later")
+        state, filled = table.state_dict(), new_table(0.75)
+        later.optimizer(filled, rule)
+        filled.load_state_dict(state)
+        with pytest.raises(downpour.DownpourError, match="init"):
+            later.optimizer(new_table(init=downpour.init.Normal()), rule)
+    if "state" in way:
+        cluster.delete_job("loaded")
+
+
 def test_a_model_can_be_copied_in_inference_mode(job):
     model = Net()
     train(model, job.optimizer(model))

@@ -8,6 +8,7 @@ import shutil
 import pytest
 import safetensors.torch
 import torch
+from clusters import run_psctl
 from support import IDS, SCHEMA, Net, batches, in_two_workers, train, write_clicks
 
 import downpour
@@ -150,6 +151,25 @@ def test_training_repeats_itself_from_an_earlier_state(cluster, saved, mode):
             assert scores(other) == best
         train(model, optimizer)
         assert scores(model) == later
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_state_dict_keeps_the_checkpoint_that_was_opened(cluster, job, saved, is_closed):
+    model, _ = trained(saved)
+    expected = scores(model)
+    saved.close()
+    with cluster.open("saved", checkpoint=saved.checkpoints) as opened:
+        opened.attach(model := Net(norm=True))
+        state = None if is_closed else save_with_torch(model.state_dict())
+    state = state or save_with_torch(model.state_dict())
+    # Only a full checkpoint lets go of the earlier ones.
+    with cluster.job("saved", checkpoints=saved.checkpoints, fresh=False) as again:
+        trained(again)
+    flags = ["--keep=1", "--yes"]
+    run_psctl("checkpoint", "delete", saved.checkpoints, "saved", *flags, check=False)
+    job.optimizer(loaded := Net(norm=True))
+    loaded.load_state_dict(state)
+    assert scores(loaded) == expected
 
 
 @pytest.mark.parametrize("loads_first", [False, True])

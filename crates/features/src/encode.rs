@@ -190,6 +190,9 @@ impl<'a> Rows<'a> {
                 if self.encoder.schema.single_valued.contains(&feature.name) {
                     bag.require_single_values(self.count()).map_err(self.row_fault(column))?;
                 }
+                if self.encoder.schema.map_features.contains(&feature.name) {
+                    bag.require_weights(self.count()).map_err(self.row_fault(column))?;
+                }
                 if self.count() > 0 {
                     bag.append(self.count(), out).map_err(self.row_fault(column))?;
                 }

@@ -65,6 +65,17 @@ pub struct Response {
 }
 
 impl Graph {
+    /// Returns true if a lookup multiplies the rows of a feature by the weights of its keys.
+    #[must_use]
+    pub fn uses_weights_of(&self, feature: &str) -> bool {
+        let parts = self.inputs.iter().flat_map(|input| match &input.source {
+            Source::Rows { parts } => parts.as_slice(),
+            _ => &[],
+        });
+        let weighted = parts.filter(|part| part.weighted);
+        weighted.flat_map(|part| part.features.iter().flatten()).any(|name| name == feature)
+    }
+
     /// Returns the features that follow those of the schema.
     pub fn computed_features(&self) -> impl Iterator<Item = &ComputedFeature> {
         self.ids.iter().flat_map(|ids| &ids.stages).flat_map(|stage| &stage.features)

@@ -11,7 +11,7 @@
 //!
 //! The properties are statics, because a constant would compile its parser into every user.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
 
@@ -56,6 +56,8 @@ pub static INVENTORY: Attached<Vec<u8>> =
 pub static TRAINING_DATA: Property<TrainingData> = Property::json("data");
 /// For each feature, whether any training data had lists for it.
 pub static LIST_FEATURES: Property<BTreeMap<String, bool>> = Property::json("list-features");
+/// The features whose keys had weights from a map or a vector in the latest training data.
+pub static MAP_FEATURES: Property<BTreeSet<String>> = Property::json("map-features");
 /// How the inputs and labels of recent training data were distributed.
 pub static INPUT_PROFILE: Attached<InputProfile> = Attached {
     key: "input-profile",

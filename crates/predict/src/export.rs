@@ -28,7 +28,9 @@ use downpour_model::claims::require_finished;
 use downpour_model::export::{
     Export, FEATURES_FILE, Features, FileInfo, FrozenBy, Onnx, TableInfo, columns,
 };
-use downpour_model::properties::{DESCRIPTION, GRAPH, INVENTORY, LIST_FEATURES, TRAINING_DATA};
+use downpour_model::properties::{
+    DESCRIPTION, GRAPH, INHERITED_MEANING, INVENTORY, LIST_FEATURES, MAP_FEATURES, TRAINING_DATA,
+};
 use downpour_model::signature::Signature;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -200,6 +202,8 @@ async fn write_to(
     let trained_on = TRAINING_DATA.get(&manifest.properties)?.and_then(|data| data.paths);
     let mut single_valued = LIST_FEATURES.get(&manifest.properties)?.unwrap_or_default();
     single_valued.retain(|_, is_list| !*is_list);
+    let map_features = MAP_FEATURES.get(&manifest.properties)?.unwrap_or_default();
+    let inherited_meaning = INHERITED_MEANING.get(&manifest.properties)?;
     let mut warnings = Vec::new();
     if options.weights_only {
         options.graph = None;
@@ -246,6 +250,8 @@ async fn write_to(
         onnx: None,
         inputs: Vec::new(),
         single_valued: single_valued.into_keys().collect(),
+        map_features,
+        inherited_meaning: inherited_meaning.filter(|_| model.schema.is_none()),
         files: BTreeMap::new(),
         model,
     };

@@ -174,7 +174,10 @@ impl Predictor {
         }
         let version = features.checkpoint.clone();
         let created_ms = features.created_ms;
-        let encoder = Encoder::new(trained.for_prediction());
+        let mut inputs = trained.for_prediction();
+        inputs.map_features.clone_from(&features.map_features);
+        inputs.map_features.retain(|name| graph.uses_weights_of(name));
+        let encoder = Encoder::new(inputs);
         let split = Split::whole(SOURCE).into();
         let shared = Shared {
             columns: columns(&trained),
@@ -242,6 +245,15 @@ impl Predictor {
     #[must_use]
     pub fn columns(&self) -> &[Column] {
         &self.shared.columns
+    }
+
+    /// Returns true if a column must be a map or a vector, as it was in training.
+    #[must_use]
+    pub fn needs_weights(&self, column: &str) -> bool {
+        let schema = self.schema();
+        let mut maps =
+            schema.features().iter().filter(|own| schema.map_features.contains(&own.name));
+        maps.any(|feature| feature.columns() == [column])
     }
 
     /// Returns the signature of the trained model, with the sides of this network.

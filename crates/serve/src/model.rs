@@ -97,6 +97,10 @@ impl Model {
             ColumnKind::Times => tensor(&column.name, "INT64", &[-1, -1]),
             ColumnKind::Time => tensor(&column.name, "INT64", &[-1, 1]),
         });
+        let maps = self.predictor.columns().iter().map(|column| &column.name);
+        let maps = maps.filter(|name| self.predictor.needs_weights(name));
+        let inputs =
+            inputs.chain(maps.map(|name| tensor(&format!("{name}{WEIGHTS}"), "FP64", &[-1, -1])));
         let outputs = self.predictor.outputs().iter();
         ModelMetadataResponse {
             name: self.name.clone(),

@@ -8,6 +8,7 @@ import logging
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 
+from downpour import _native
 from downpour._base import _signals
 from downpour._export import _comparison, _graph, _response
 from downpour._export._comparison import StoredNetwork
@@ -39,6 +40,13 @@ def _completed(model: AttachedModel, given: ExportArguments) -> ExportArguments:
     return given._replace(example=model.as_input(model.batch))
 
 
+def _map_features(example: Batch) -> list[str]:
+    """Returns the features whose weights come from a map or a vector, and make a difference."""
+    names = [feature.name for feature in example.features if not feature.weighted]
+    weights = {name: example.bags(name).per_sample_weights for name in names}
+    return [name for name, own in weights.items() if own is not None and own.ne(1).any()]
+
+
 def convert(model: AttachedModel, given: ExportArguments) -> tuple[str, dict[str, str]]:
     """Returns the model's network as JSON, and a sentence on each of its predictions."""
     arguments = _completed(model, given)
@@ -53,6 +61,9 @@ def convert(model: AttachedModel, given: ExportArguments) -> tuple[str, dict[str
         ) from error
     if given.has_any:
         model.exported = arguments
+    if isinstance(given.example, Batch) and (maps := _map_features(given.example)):
+        # No loader may have seen the data.
+        _native.add_map_features(model.native, maps)
     automatic = (
         isinstance(arguments.example, Batch) and not arguments._replace(example=None).has_any
     )

@@ -123,6 +123,8 @@ class AttachedModel:
             child for child in module.modules() if isinstance(child, EmbeddingModule)
         ]
         self.tables: dict[str, TableRows] = {}
+        #: The tables as the job has them, once the model is attached.
+        self._definitions: dict[str, TableDefinition] = {}
         #: The table of each embedding module's parameter, by the parameter's `id`.
         self.table_of: dict[int, TableRows] = {}
         #: Those parameters. `attach` replaces some, and other tensors must not reuse their IDs.
@@ -237,11 +239,8 @@ class AttachedModel:
             self.native.warn(warning)
 
     def _find_tables(self) -> None:
-        def is_stored(table: TableDefinition) -> bool:
-            return _native.has_initializer(self.session.native, table.layout)
-
         for module in self.embeddings:
-            module.adopt_fills(self.trains, is_stored)
+            module.adopt_fills(self.trains, partial(_native.initializer, self.session.native))
             for attribute, table in module.definitions.items():
                 own = module.get_parameter(attribute)
                 # The user's own optimizer must not see the rows, so they get another parameter.
@@ -284,8 +283,9 @@ class AttachedModel:
         else:
             dense, exact = self.group.define()
         uploads = {name: (rows.keys, floats(rows.values)) for name, rows in self._uploads().items()}
+        self._definitions = {name: self._in_job(rows.table) for name, rows in self.tables.items()}
         tables = [
-            (rows.table.layout, rule_of(rows) if rule_of else None, uploads.get(name))
+            (self._definitions[name].layout, rule_of(rows) if rule_of else None, uploads.get(name))
             for name, rows in self.tables.items()
         ]
         frozen = self.step.frozen() if self.trains else {}
@@ -314,6 +314,13 @@ class AttachedModel:
         # A model server finds the item set by the column of IDs.
         if self.items and rule_of and "item" not in _signature.read(self.native).ids:
             _signature.store(self.native, _signature.Signature(ids=self.items.side.signature.ids))
+
+    def _in_job(self, table: TableDefinition) -> TableDefinition:
+        """Gives a table without `init` that of the job's table, which a fill may have set."""
+        stored = _native.initializer(self.session.native, table.name)
+        if stored is None or not table.has_default_init or table.has_init(stored):
+            return table
+        return table._replace(init=stored)
 
     def _require_norm_limits(self) -> None:
         """Fails if a module has a `max_norm` that the job would not apply."""
@@ -556,7 +563,8 @@ class AttachedModel:
         layout = {}
         for name, rows in self.tables.items():
             padding = " and an initialized padding row" if name in with_padding_row else ""
-            layout[f"table {name!r}"] = f"{rows.table.describe()}{padding}"
+            table = self._definitions.get(name, rows.table)
+            layout[f"table {name!r}"] = f"{table.describe()}{padding}"
         mirror = self.mirror
         buffers = (*mirror.buffers, *mirror.merged_buffers, *mirror.exact_buffers)
         for variable in (*mirror.parameters, *buffers):

@@ -6,7 +6,7 @@ job's state, and restores its checkpoint if they differ.
 
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Protocol
@@ -28,8 +28,8 @@ _log = logging.getLogger("downpour")
 
 #: The number of state dicts whose rows a job keeps if the program limits its checkpoints.
 _KEPT_MAX = 50
-#: How long retention spares the final checkpoint of a job, once a state dict names it.
-_FINAL_SECONDS = 30 * 24 * 3600
+#: How long any retention spares a job's own checkpoint, once a state dict names it.
+_KEPT_SECONDS = 30 * 24 * 3600
 _WARM_START = "To start from a part of another model, use cluster.job(warm_start=...)"
 
 
@@ -49,15 +49,23 @@ class Model(Protocol):
     def layout(self) -> dict[str, str]: ...
 
 
-def _without_inits(layout: Mapping[str, str]) -> dict[str, str]:
-    return {name: re.sub(r" with the init \w+\(.*?\)", "", text) for name, text in layout.items()}
+def _without_inits(layout: Mapping[str, str], tables: Iterable[str]) -> dict[str, str]:
+    keys = layout.keys() & {f"table {name!r}" for name in tables}
+    return {
+        **layout,
+        **{key: re.sub(r" with the init \w+\(.*?\)", "", layout[key]) for key in keys},
+    }
 
 
 def _check_layout(model: Model, own: Mapping[str, str], saved: Mapping[str, str]) -> None:
     """PyTorch does not compare tables, and compares the rest after the job has been restored."""
-    if not model.trains:
-        # Only the job initializes rows, and a script for predictions skips the fills of training.
-        own, saved = _without_inits(own), _without_inits(saved)
+    # These tables take the job's initializer, and their program may have skipped the first fills.
+    tables = [
+        name
+        for name, rows in model.tables.items()
+        if rows.table.has_default_init or not model.trains
+    ]
+    own, saved = _without_inits(own, tables), _without_inits(saved, tables)
     for name in {**own, **saved} if model.step.is_live and model.shares_dense else own:
         if own.get(name) != saved.get(name):
             raise UsageError(
@@ -91,7 +99,8 @@ class StateDicts:
         #: The key and the value of the last entry that was made.
         self._entry: tuple[str, Tensor] | None = None
         self._has_warned = False
-        self._is_final_kept = False
+        #: The checkpoint that this process has protected from retention.
+        self._kept: Checkpoint | None = None
 
     @contextmanager
     def saving_to(self, location: str | None) -> Iterator[None]:
@@ -142,7 +151,8 @@ class StateDicts:
             stamp = self._take(model)
         elif model.step.is_attached:
             stamp = self._session.saves.with_checkpoint(self._final)
-            self._keep_final(stamp.checkpoint)
+        if stamp.checkpoint is not None and self._is_left_to_retention(stamp.checkpoint):
+            self._keep(stamp.checkpoint)
         checksums = [checksum(path, tensor) for path, tensor in model.mirror.tensors().items()]
         destination[key] = replace(stamp, checksums=checksums, layout=model.layout()).to_tensor()
         if not (self._is_adapted or self._is_lasting(stamp.checkpoint)):
@@ -150,12 +160,18 @@ class StateDicts:
         self._entry = (key, destination[key])
 
     def _is_lasting(self, checkpoint: Checkpoint | None) -> bool:
-        session = self._session
         if checkpoint is None:
             return False
-        if session.is_closed and checkpoint.uri == session.checkpoints:
-            return self._is_final_kept
-        return session.saves.outlasts_cluster(checkpoint) or not session.is_worker
+        if self._is_left_to_retention(checkpoint):
+            return checkpoint == self._kept
+        return self._session.saves.outlasts_cluster(checkpoint)
+
+    def _is_left_to_retention(self, checkpoint: Checkpoint) -> bool:
+        """Returns true for a job's final checkpoint, and for one that `cluster.open` has read."""
+        session = self._session
+        if session.is_worker:
+            return session.is_closed and checkpoint.uri == session.checkpoints
+        return session.saves.location_of(checkpoint.name) is None
 
     def _take(self, model: Model) -> Stamp:
         model.step.catch_up()
@@ -182,16 +198,16 @@ class StateDicts:
                 "with `psctl checkpoint delete`"
             )
 
-    def _keep_final(self, checkpoint: Checkpoint | None) -> None:
-        if self._is_final_kept or not checkpoint or checkpoint.uri != self._session.checkpoints:
+    def _keep(self, checkpoint: Checkpoint) -> None:
+        if checkpoint == self._kept:
             return
         try:
-            _native.keep_checkpoint(checkpoint, _FINAL_SECONDS)
-            self._is_final_kept = True
+            _native.keep_checkpoint(checkpoint, _KEPT_SECONDS)
+            self._kept = checkpoint
         except CheckpointError as error:
             self._warn_once(
-                "this worker cannot protect the job's final checkpoint from retention, so only a "
-                f"state dict from before the job was closed can be saved: {error}"
+                f"this process cannot protect checkpoint {checkpoint.name} from retention, so a "
+                f"state dict that names it cannot be saved: {error}"
             )
 
     def _warn_once(self, message: str) -> None:

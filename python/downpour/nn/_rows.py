@@ -56,17 +56,37 @@ class NormLimit(NamedTuple):
 RowIds = range | Keys
 
 
+#: The kind of an initializer, and its two parameters.
+Init = tuple[str, float, float]
+
+
+class _DefaultInit(tuple[str, float, float]):
+    """The initializer of a table that the program has given none."""
+
+    __slots__ = ()
+
+
 class TableDefinition(NamedTuple):
     name: str
     dim: int
-    init: tuple[str, float, float]
+    init: Init
     storage: _Settings | None = None
     limit: NormLimit | None = None
 
     @property
-    def layout(self) -> tuple[str, int, tuple[str, float, float], _Settings | None]:
+    def layout(self) -> tuple[str, int, Init, _Settings | None]:
         """All but the limit, which the job knows as a part of the table's rule."""
         return self.name, self.dim, self.init, self.storage
+
+    @property
+    def has_default_init(self) -> bool:
+        return isinstance(self.init, _DefaultInit)
+
+    def has_init(self, stored: Init | None) -> bool:
+        """Compares with the initializer of a job, which has `float32` parameters."""
+        if stored is None or stored[0] != self.init[0]:
+            return False
+        return np.array_equal(*np.array([stored[1:], self.init[1:]], np.float32))
 
     def describe(self) -> str:
         """Returns the words by which a state dict's `layout` tells what its table was like."""
@@ -79,14 +99,16 @@ class TableDefinition(NamedTuple):
     ) -> "TableDefinition":
         if isinstance(name, int):
             raise TypeError("name must be a string: a table has a name in place of num_embeddings")
-        init = Normal() if init is None else init
-        _check.instance("init", init, Initializer, "an initializer of downpour.init")
+        definition: Init = _DefaultInit(Normal().definition())
+        if init is not None:
+            _check.instance("init", init, Initializer, "an initializer of downpour.init")
+            definition = init.definition()
         name = _check.instance("name", name, str)
         dim = _check.integer("embedding_dim", dim, 1, 65536)
         settings = None
         if storage is not None:
             settings = _check.instance("storage", storage, Storage, "a Storage").definition()
-        table = TableDefinition(name, dim, init.definition(), settings)
+        table = TableDefinition(name, dim, definition, settings)
         _native.check_table(table.layout)
         return table
 
@@ -481,11 +503,11 @@ class EmbeddingModule(nn.Module):
             fill.version = -1 if name in other_writes else version(parameter)
             fill.follow(parameter)
 
-    def adopt_fills(self, trains: bool, is_stored: Callable[[TableDefinition], bool]) -> None:
+    def adopt_fills(self, trains: bool, stored_init: Callable[[str], Init | None]) -> None:
         """Makes the fill of each parameter the `init` of its table, before the first attachment.
 
         Args:
-            is_stored: Returns whether a job has this table, which then keeps its initializer.
+            stored_init: Returns the initializer of a table that the job has, and thus keeps.
 
         Raises:
             UsageError: The model trains, and a write cannot take effect.
@@ -501,8 +523,11 @@ class EmbeddingModule(nn.Module):
                     reject_other_write(table.name, is_attached=False)
             elif init is not None:
                 is_loaded = layout.get(f"table {table.name!r}", "").startswith(table.describe())
-                if not (is_loaded or is_stored(table)):
-                    self.definitions[name] = table._replace(init=init.definition())
+                filled = table._replace(init=init.definition())
+                stored = stored_init(table.name)
+                follows_job = table.has_default_init and stored and not filled.has_init(stored)
+                if not (is_loaded or table.has_init(stored) or follows_job):
+                    self.definitions[name] = filled
 
     def attach_to(self, source: RowSource, parameters: Mapping[str, nn.Parameter] | None) -> None:
         """Takes the rows from `source`, and adopts its `parameters` by table if it has any."""

@@ -1,6 +1,6 @@
 //! Finds the forms of the inputs in a sample, and compares them with those of a model.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use downpour_features::{Chunk, Encoded, Error, Keys, Result, Schema, Source};
 
@@ -19,6 +19,10 @@ pub(super) struct InputTally {
     rows: u64,
     /// By column, the numbers of plain and of nested values.
     forms: BTreeMap<String, [u64; 2]>,
+    /// The features that have had keys without weights.
+    unweighted: BTreeSet<usize>,
+    /// The features that have had a weight other than 1.
+    weighted: BTreeSet<usize>,
     /// By feature, what the first sizable batch suggests to be wrong.
     doubts: BTreeMap<usize, Option<&'static str>>,
 }
@@ -36,6 +40,11 @@ impl InputTally {
             }
         }
         for (index, (feature, keys)) in schema.features().iter().zip(&batch.features).enumerate() {
+            if keys.weights.is_empty() && !keys.keys.is_empty() {
+                self.unweighted.insert(index);
+            } else if keys.weights.iter().any(|weight| weight.total_cmp(&1.0).is_ne()) {
+                self.weighted.insert(index);
+            }
             // Weighted lists and the actions of a history may well repeat a key.
             let may_repeat = feature.weight_column().is_some() || feature.along.is_some();
             if batch.rows() as u64 >= ROWS_MIN && !may_repeat {
@@ -90,6 +99,19 @@ impl DataCheck {
     pub fn selected_share(&self) -> f64 {
         let inputs = &self.tally().inputs;
         inputs.rows.max(1) as f64 / inputs.rows_read.max(1) as f64
+    }
+
+    /// Updates the features whose weights come from a map or a vector. A feature for which the
+    /// sample has keys without weights is no longer one of them.
+    pub fn update_maps(&self, maps: &mut BTreeSet<String>) {
+        let tally = self.tally();
+        for (index, feature) in self.schema.features().iter().enumerate() {
+            if tally.inputs.unweighted.contains(&index) || feature.weight_column().is_some() {
+                maps.remove(&feature.name);
+            } else if tally.inputs.weighted.contains(&index) {
+                maps.insert(feature.name.clone());
+            }
+        }
     }
 
     /// Adds the sample to `known`, which says for each feature whether it has lists. The few odd

@@ -1,13 +1,13 @@
 //! What a binding needs to tell whether a program that runs again is still the same.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use downpour_core::model::init::Init;
 use downpour_core::model::spec::Shape;
-use downpour_model::properties::LOOP_RECORDS;
+use downpour_model::properties::{LOOP_RECORDS, MAP_FEATURES};
 
 use super::Job;
 use crate::Result;
-use crate::spec::Table;
 
 impl Job {
     /// Returns what the workers have recorded about their training loops, by key.
@@ -34,13 +34,25 @@ impl Job {
         self.connection().properties().update(LOOP_RECORDS, change).map(drop)
     }
 
-    /// Returns true if the job has a table of this name with the initializer of `table`.
+    /// Returns the initializer of a table, if the job has that table.
     #[must_use]
-    pub fn has_initializer(&self, name: &str, table: Table) -> bool {
-        let state = self.session().state();
-        match (state.variable_named(name).map(|known| &known.spec.shape), table.spec(name).shape) {
-            (Some(Shape::Table(known)), Shape::Table(wanted)) => known.init == wanted.init,
-            _ => false,
+    pub fn initializer(&self, name: &str) -> Option<Init> {
+        match &self.session().state().variable_named(name)?.spec.shape {
+            Shape::Table(table) => Some(table.init),
+            Shape::Dense(_) => None,
         }
+    }
+
+    /// Records that features have had maps or vectors in data that the program has read itself.
+    /// Exports then refuse their keys without weights.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn add_map_features(&self, names: &[String]) -> Result<()> {
+        let change = |stored: &mut Option<BTreeSet<String>>| {
+            stored.get_or_insert_default().extend(names.iter().cloned());
+            Ok(())
+        };
+        self.connection().properties().despite_stop().update(MAP_FEATURES, change).map(drop)
     }
 }

@@ -24,6 +24,7 @@ use downpour_core::protocol::marks::{Marks, RunMarks};
 use downpour_model::ModelSpec;
 use downpour_model::claims::PinnedSource;
 use downpour_model::export::{Export, FrozenBy};
+use downpour_model::inherited::InheritedMeaning;
 
 use crate::connection::{CLOSE_TIMEOUT, Cluster};
 use crate::{Error, Result};
@@ -129,6 +130,8 @@ pub struct SavedModel {
     cluster: Cluster,
     name: String,
     model: ModelSpec,
+    /// What the model's own warm start has copied before it had a schema.
+    pub(super) inherited: Option<InheritedMeaning>,
     variables: BTreeMap<String, SavedVariable>,
     storage: Storage,
     lifts: BTreeMap<String, Lift>,

@@ -36,6 +36,19 @@ impl Bag<'_> {
         odd.map_or(Ok(()), |row| Err((row, fault.into())))
     }
 
+    /// Fails for a row that has keys, unless the column is a map or a vector.
+    pub(super) fn require_weights(&self, rows: usize) -> Result<(), RowFault> {
+        if rows == 0 || self.values.is_vector() || self.values.map().is_some() {
+            return Ok(());
+        }
+        let mut keys = Keys::default();
+        self.append(rows, &mut keys)?;
+        let fault = "these keys have no weights, but the model was trained on a map or a vector; \
+                     pass one, or send a model server the weights as the tensor COLUMN__weights";
+        let odd = (0..rows).find(|&row| !keys.row(row).is_empty());
+        odd.map_or(Ok(()), |row| Err((row, fault.into())))
+    }
+
     /// Appends all `rows` of the column.
     pub(super) fn append(&self, rows: usize, out: &mut Keys) -> Result<(), RowFault> {
         let salt = self.salt;

@@ -53,6 +53,8 @@ pub struct Schema {
     condition: Option<Filter>,
     /// The features for which a list or a map is an invalid value.
     pub(crate) single_valued: BTreeSet<String>,
+    /// The features for which keys without weights are an invalid value.
+    pub map_features: BTreeSet<String>,
     unused: UnusedInputs,
     /// For training, the share of nearby records in files that may be malformed and skipped.
     pub max_malformed: Option<f64>,
@@ -277,6 +279,7 @@ impl Schema {
             target,
             condition,
             single_valued,
+            map_features: BTreeSet::new(),
             unused: UnusedInputs::default(),
             max_malformed: None,
         };

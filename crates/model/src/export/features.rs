@@ -1,6 +1,6 @@
 //! The contents of `features.json` (docs/reference/export-format.md).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use downpour_checkpoint::migration::Versioned;
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::RowType;
 use crate::describe::Inputs;
 use crate::graph::Graph;
+use crate::inherited::InheritedMeaning;
 use crate::{Error, ModelSpec, Result};
 
 /// The row that a key gets if its table does not have it.
@@ -114,6 +115,12 @@ pub struct Features {
     /// The features whose columns had one value per row in training, and so cannot take a list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub single_valued: Vec<String>,
+    /// The features whose columns were maps or vectors in training, and so need weights.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub map_features: BTreeSet<String>,
+    /// For a model without a schema, what the variables of its warm start meant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inherited_meaning: Option<InheritedMeaning>,
     /// All other files of the export, by name.
     pub files: BTreeMap<String, FileInfo>,
     /// The description that training stored with the job.

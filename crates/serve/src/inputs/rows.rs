@@ -18,6 +18,8 @@ struct Cells {
     values: Vec<Element>,
     /// The weights of the first values. All others have the weight 1.
     weights: Vec<Element>,
+    /// The first row that has a value, but no weights.
+    unweighted_row: Option<usize>,
     /// The end in `values` of each row that has the column.
     ends: Vec<usize>,
     /// The last row that has the column.
@@ -105,7 +107,8 @@ impl Rows {
     /// Reads a value, a list of values, or an object of weights by key.
     fn cell(&mut self, parser: &mut Parser, column: usize) -> Result<()> {
         let builder = &mut self.builder;
-        let Cells { values, weights, .. } = &mut self.columns[column];
+        let Cells { values, weights, unweighted_row, .. } = &mut self.columns[column];
+        let start = values.len();
         let takes_keys = builder.inputs.model.predictor.columns()[column].kind == ColumnKind::Key;
         match parser.peek() {
             Some(b'[') => parser.array(|parser| {
@@ -127,6 +130,13 @@ impl Rows {
                 Element::Null => {}
                 value => values.push(value),
             },
+        }
+        let is_given = |value: &Element| match value {
+            Element::Text(start, end) => start < end,
+            other => *other != Element::Null,
+        };
+        if weights.len() < values.len() && values[start..].iter().any(is_given) {
+            unweighted_row.get_or_insert(self.count);
         }
         self.end_cell(column)
     }
@@ -156,6 +166,16 @@ impl Rows {
             if cells.complete_rows < count {
                 let row = cells.complete_rows;
                 let message = format!("instances[{row}] lacks it; send null for a missing value");
+                return Err(Error::invalid(message).in_input(name));
+            }
+            // The encoder would see only the weights of 1 that such a row gets beside the others.
+            if let Some(row) = cells.unweighted_row.filter(|_| !cells.weights.is_empty())
+                && model.predictor.needs_weights(name)
+            {
+                let message = format!(
+                    "instances[{row}] has no weights, but the model was trained on a map or a \
+                     vector; send an object of weights by key"
+                );
                 return Err(Error::invalid(message).in_input(name));
             }
             let mut add = |input: &str, datatype: Datatype, values: &[Element], ends: &[usize]| {

@@ -10,7 +10,7 @@ use downpour_client::{Job, Session, SessionKind, SessionOptions};
 use downpour_core::model::spec::{Shape, Variable};
 use downpour_model::claims::require_finished;
 use downpour_model::export::{Export, FrozenBy};
-use downpour_model::properties::{DESCRIPTION, PropertyMap};
+use downpour_model::properties::{DESCRIPTION, INHERITED_MEANING, PropertyMap};
 use downpour_proto::v1;
 
 use super::{SavedModel, SavedVariable, Storage, VariableShape};
@@ -115,6 +115,7 @@ impl Cluster {
             cluster: self.clone(),
             name: format!("the export in {}", export.name()),
             model: export.features().model.clone(),
+            inherited: export.features().inherited_meaning.clone(),
             variables,
             storage: Storage::Export(export.into()),
             lifts: BTreeMap::new(),
@@ -134,6 +135,7 @@ impl Cluster {
             cluster: self.clone(),
             name,
             model,
+            inherited: INHERITED_MEANING.get(properties)?,
             variables,
             storage,
             lifts: BTreeMap::new(),

@@ -66,8 +66,7 @@ impl<'a> Copier<'a> {
         let plan = Plan::new(warm_start, &source, &model, &shapes.collect())?;
         tracing::info!("warm start from {}", source.name());
         let parts = pinned.map_or(1, |pinned| pinned.parts);
-        let is_unchecked = model.schema.is_none() && source.model().schema.is_some();
-        let meaning = is_unchecked.then(|| plan.meaning(warm_start, &source));
+        let meaning = plan.meaning(warm_start, &source).filter(|_| model.schema.is_none());
         let copier = Self {
             connection,
             variables,

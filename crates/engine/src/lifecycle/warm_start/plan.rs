@@ -38,13 +38,30 @@ impl Plan {
         let saved = saved.collect();
         let old = Model { spec: source.model(), inputs: was, variables: &saved };
         let new = Model { spec: model, inputs: is, variables };
-        Self::between(warm_start, &old, &new).map_err(|problem| {
-            Error::usage(format!("cannot warm-start from {}: {problem}", source.name()))
-        })
+        let refuse =
+            |problem| Error::usage(format!("cannot warm-start from {}: {problem}", source.name()));
+        let plan = Self::between(warm_start, &old, &new).map_err(refuse)?;
+        // Without the source's schema, the plan has compared only names and shapes.
+        let meaning = plan.meaning(warm_start, source).filter(|_| source.model().schema.is_none());
+        let changes = meaning.map(|meaning| meaning.changes(model)).unwrap_or_default();
+        if changes.is_empty() {
+            return Ok(plan);
+        }
+        Err(refuse(format!(
+            "its variables were trained with another schema: {}. Use that schema's settings, or \
+             in {} exclude the variables that now mean something else, or name those to take",
+            changes.join("; "),
+            Setting::WarmStartVariables
+        )))
     }
 
-    /// Returns what the variables that are taken mean in `source`.
-    pub(super) fn meaning(&self, warm_start: &WarmStart, source: &SavedModel) -> InheritedMeaning {
+    /// Returns what the variables that are taken mean in `source`, or if that has no schema, in the
+    /// model from which it was warm-started.
+    pub(super) fn meaning(
+        &self,
+        warm_start: &WarmStart,
+        source: &SavedModel,
+    ) -> Option<InheritedMeaning> {
         let (tables, dense): (Vec<_>, Vec<_>) = source
             .variables()
             .iter()
@@ -55,13 +72,21 @@ impl Plan {
             dense.iter().any(|(name, _)| pattern::matches(bare, name))
         });
         let tables = tables.into_iter().map(|(name, _)| name.clone());
-        InheritedMeaning {
+        let mut meaning = InheritedMeaning {
             source: source.name().into(),
             model: source.model().clone(),
             tables: tables.filter(|name| self.taken.contains_key(name)).collect(),
             has_dense: !has_chosen && dense.iter().any(|(name, _)| self.taken.contains_key(*name)),
             overlap: warm_start.overlap,
+        };
+        if source.model().schema.is_none() {
+            let earlier = source.inherited.as_ref()?;
+            meaning.model.clone_from(&earlier.model);
+            meaning.tables.retain(|name| earlier.tables.contains(name));
+            meaning.has_dense &= earlier.has_dense;
+            meaning.overlap |= earlier.overlap;
         }
+        Some(meaning)
     }
 
     fn between(

@@ -9,7 +9,7 @@ use downpour_client::Session;
 use downpour_data::{DataCheck, InputWatcher};
 use downpour_features::Schema;
 use downpour_features::drift::{DriftMonitor, InputProfile, Period};
-use downpour_model::properties::{INPUT_PROFILE, LIST_FEATURES};
+use downpour_model::properties::{INPUT_PROFILE, LIST_FEATURES, MAP_FEATURES};
 
 use crate::connection::Connection;
 use crate::job::Job;
@@ -36,7 +36,7 @@ pub(crate) struct KnownInputs {
 
 impl KnownInputs {
     /// Records which features have lists, and fails if one has changed its form. Exports refuse a
-    /// list for a feature that had none.
+    /// list for a feature that had none, and keys without weights for one that had maps.
     pub(crate) fn store_forms(
         job: &Job,
         data: &DataCheck,
@@ -50,6 +50,12 @@ impl KnownInputs {
             for (name, is_list) in data.list_features() {
                 *features.get_or_insert_default().entry(name.into()).or_default() |= is_list;
             }
+            Ok(())
+        })?;
+        job.connection().properties().update(MAP_FEATURES, |stored| {
+            let mut maps = stored.take().unwrap_or_default();
+            data.update_maps(&mut maps);
+            *stored = (!maps.is_empty()).then_some(maps);
             Ok(())
         })?;
         Ok(())
