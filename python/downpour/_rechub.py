@@ -5,6 +5,7 @@ import importlib
 from collections.abc import Iterable
 from typing import Protocol
 
+import torch
 from torch import nn
 
 from downpour.nn._rows import EmbeddingModule
@@ -32,9 +33,15 @@ def _wrap_penalty() -> None:
 
     @functools.wraps(original)
     def forward(self: _Penalty, model: nn.Module) -> object:
-        for module in model.modules() if self.embedding_l1 > 0 or self.embedding_l2 > 0 else ():
-            if isinstance(module, EmbeddingModule) and module.first_parameter.requires_grad:
+        tables = [module for module in model.modules() if isinstance(module, EmbeddingModule)]
+        for module in tables if self.embedding_l1 > 0 or self.embedding_l2 > 0 else ():
+            if module.first_parameter.requires_grad:
                 reject_gradient(next(iter(module.definitions.values())).name)
-        return original(self, model)
+        if not tables:
+            return original(self, model)
+        # Outside of such a module, the tables would get the penalty of the dense weights.
+        holder = nn.Embedding(0, 0, _weight=torch.empty(0, 0), _freeze=True)
+        holder.add_module("tables", nn.ModuleList(tables))
+        return original(self, nn.ModuleList([model, holder]))
 
     kind.forward = forward

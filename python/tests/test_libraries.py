@@ -170,7 +170,7 @@ def test_model_follows_its_twin_and_is_served(cluster, tmp_path, monkeypatch, fi
 
 
 @pytest.mark.parametrize("penalty", ["embedding_l1", "embedding_l2", "dense_l2"])
-def test_a_penalty_of_rechub_is_applied_or_refused(job, penalty):
+def test_a_penalty_of_rechub_is_applied_or_refused(cluster, tmp_path, monkeypatch, penalty):
     from torch_rechub.basic.features import SparseFeature
     from torch_rechub.models.ranking import DCN
     from torch_rechub.trainers import CTRTrainer
@@ -184,12 +184,15 @@ def test_a_penalty_of_rechub_is_applied_or_refused(job, penalty):
         trainer.fit(batches)
         return np.ravel(trainer.predict(model, batches))
 
-    if penalty == "dense_l2":
-        np.testing.assert_allclose(fit(job), fit(None), atol=1e-4)
-    else:
-        with pytest.raises(downpour.UsageError, match="weight_decay of the sparse rule"):
-            fit(job)
-        assert np.isfinite(fit(None)).all()
+    monkeypatch.chdir(tmp_path)
+    with cluster.job(penalty, shards=1, checkpoints="checkpoints") as job:
+        if penalty == "dense_l2":
+            np.testing.assert_allclose(fit(job), fit(None), atol=1e-4)
+        else:
+            with pytest.raises(downpour.UsageError, match="weight_decay of the sparse rule"):
+                fit(job)
+            assert np.isfinite(fit(None)).all()
+    cluster.delete_job(penalty)
 
 
 def test_guide_runs_with_five_changed_lines_per_library(tmp_path):
