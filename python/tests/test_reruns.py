@@ -8,6 +8,7 @@ from contextlib import closing, suppress
 import numpy as np
 import pytest
 import torch
+from clusters import NEVER
 from support import SCHEMA, Net, batches, loss_of, train, write_clicks
 from torch.optim import lr_scheduler
 
@@ -33,7 +34,9 @@ def start(cluster, tmp_path):
     def start():
         with suppress(downpour.errors.NotFoundError):
             cluster.delete_job("rerun")
-        return cluster.job("rerun", shards=1, checkpoints=tmp_path / "checkpoints")
+        # A schedule in time takes its first checkpoint within seconds.
+        location = tmp_path / "checkpoints"
+        return cluster.job("rerun", shards=1, checkpoints=location, checkpoint_every=NEVER)
 
     yield start
     cluster.delete_job("rerun")
