@@ -82,7 +82,15 @@ class HSTU(nn.Module):
         history = batch["history"]
         targets = torch.where(result["is_last"], batch["item"][:, None], history.roll(-1, 1))
         is_event = history != downpour.PADDING
-        queries = result["positions"][is_event]
+        queries = result["positions"]
+        if any(own.name == "target_lag" for own in self.schema.parallel):
+            # The items of one time all follow from the last position of an earlier time.
+            lags = batch["target_lag"].nan_to_num().long().roll(-1, 1)
+            lags = torch.where(result["is_last"], 1, lags)
+            is_event &= lags > 0
+            sources = torch.where(is_event, torch.arange(LENGTH) + 1 - lags, 0)
+            queries = queries.take_along_dim(sources[..., None], 1)
+        queries = queries[is_event]
         positive = (queries * self.items(targets[is_event])).sum(1)
         negatives = queries @ self.items(self.item_set.sample(256)[0]["item"]).T
         return F.softplus(negatives.logsumexp(1) - positive).mean()
@@ -99,7 +107,8 @@ def main(argv: list[str] | None = None) -> dict[str, float]:
         options = {"task": "sequences", "history": LENGTH, "keep_repeats": True}
         data = prepare(log, f"{root}/data", parallel={"time": "time"}, **options)
         schema = downpour.Schema(data.schema.to_dict() | {"dim": DIM})
-        untimed = downpour.models.SASRec(schema.to_dict() | {"parallel": []}, dropout=0.0)
+        lags = [own for own in schema.to_dict()["parallel"] if own["column"] == "target_lag"]
+        untimed = downpour.models.SASRec(schema.to_dict() | {"parallel": lags}, dropout=0.0)
         for name, model in {"SASRec": untimed, "HSTU": HSTU(schema)}.items():
             job = cluster.job(name.lower())
             job.optimizer(model, downpour.optim.Adagrad(lr=0.1), downpour.optim.Adam(lr=0.01))

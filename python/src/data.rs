@@ -284,12 +284,6 @@ impl Schema {
     }
 }
 
-/// Raises a `DataError` that ends with `fix` if one of `files` belongs to a table.
-#[pyfunction]
-pub(crate) fn require_plain_files(py: Python<'_>, files: Vec<String>, fix: String) -> PyResult<()> {
-    wait(py, move || Ok(downpour_data::require_plain_files(&files, &fix)?))
-}
-
 /// Hashes text to the keys of `table`, as a schema does. A missing value becomes the padding key.
 #[pyfunction]
 pub(crate) fn hash<'py>(

@@ -26,6 +26,7 @@ mod logging;
 mod metric_events;
 mod metrics;
 mod migration;
+mod plain;
 mod pool;
 mod predict;
 mod program;
@@ -124,6 +125,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<metrics::Ranking>()?;
     module.add_class::<metrics::Search>()?;
     module.add_function(wrap_pyfunction!(spec::item_set_tables, module)?)?;
+    module.add_class::<plain::PlainReader>()?;
+    module.add_class::<plain::PlainRows>()?;
     module.add_class::<pool::Pooling>()?;
     module.add_class::<predict::Model>()?;
     module.add_class::<predict::Recommender>()?;
@@ -137,7 +140,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::save_automatically, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;
-    module.add_function(wrap_pyfunction!(data::require_plain_files, module)?)?;
+    module.add_function(wrap_pyfunction!(plain::parse_size, module)?)?;
     module.add_function(wrap_pyfunction!(export::assist_export, module)?)?;
     module.add_function(wrap_pyfunction!(export::export, module)?)?;
     module.add_function(wrap_pyfunction!(export::is_free_for_export, module)?)?;

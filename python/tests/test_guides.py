@@ -145,7 +145,9 @@ def test_log_guide_reports_the_recall_that_it_serves(tmp_path, monkeypatch):
     assert written.to_dict() == {user: list(top) for user, top in served.items()}
     keys = [downpour.hash_ids("item", top).tolist() for top in written]
     assert sorted(searches[-1].tolist()) == sorted(keys)
-    relevant = ranx.Qrels({row.user: {row.item: 1} for row in test.itertuples()})
+    relevant = ranx.Qrels(
+        {user: dict.fromkeys(own, 1) for user, own in test.groupby("user")["item"]}
+    )
     for name, value in ranx.evaluate(relevant, ranx.Run(served), ["recall@10", "ndcg@10"]).items():
         assert scope["report"][name] == pytest.approx(value, abs=1e-12)
         assert value > scope["report"]["popularity"][name]

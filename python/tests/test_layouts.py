@@ -49,8 +49,7 @@ def test_the_files_of_a_table_are_refused(tmp_path, name, mark, file):
     for path in (table / file, (table / file).parent, table / "**/*.parquet"):
         with pytest.raises(downpour.DataError, match=name):
             count(path)
-    for path in (table / file, table):
-        with pytest.raises(downpour.DataError, match=f"{name}.*as a frame"):
+        with pytest.raises(downpour.DataError, match=name):
             downpour.interactions.prepare(path, tmp_path / "prepared")
 
 

@@ -18,6 +18,8 @@ _log = logging.getLogger("downpour")
 RANKING_OBJECTIVES = ("pairwise", "listwise")
 #: The objectives for which a model's results are values, and neither logits nor probabilities.
 VALUE_OBJECTIVES = ("regression", *RANKING_OBJECTIVES)
+#: The parallel label that says which items of a sequence are targets, and what each may see.
+TARGET_LAG = "target_lag"
 
 
 class Feature(NamedTuple):

@@ -60,11 +60,13 @@ def pooled_tables(
     return EmbeddingBagCollection(configs, is_weighted=True)
 
 
-def refuse_parallel_columns(schema: Schema) -> None:
-    if names := [own.name for own in schema.parallel]:
+def refuse_parallel_columns(schema: Schema, but_label: str | None = None) -> None:
+    if names := [
+        own.name for own in schema.parallel if (own.name, own.kind) != (but_label, "label")
+    ]:
         raise ValueError(
-            f"the ready models cannot use the parallel columns {names}; remove `parallel` from "
-            "the schema, or write a model such as python/examples/hstu.py"
+            f"the ready models cannot use the parallel columns {names}; remove those from "
+            "the schema's `parallel`, or write a model such as python/examples/hstu.py"
         )
 
 

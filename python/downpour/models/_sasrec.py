@@ -3,6 +3,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from downpour import PADDING, Batch, Schema, Signature
+from downpour.data._schema import TARGET_LAG
 from downpour.init import Normal
 from downpour.models import _sampling
 from downpour.models._layers import SchemaSource, refuse_parallel_columns, to_device
@@ -18,6 +19,9 @@ class SASRec(nn.Module):
     the column of IDs in a catalog. If the schema has a second feature of the list's table, that is
     the item which followed the list. If it has labels, only samples whose first label is above 0
     are trained.
+
+    A parallel label `target_lag`, as `interactions.prepare` writes it, says how many places back
+    lies the last item from which each item is predicted. An item with 0 is no target.
 
     Source: Kang and McAuley, "Self-Attentive Sequential Recommendation", ICDM 2018. The loss is a
     softmax over uniform negatives, as in Klenitskiy and Vasilev, "Turning Dross Into Gold Loss",
@@ -55,7 +59,8 @@ class SASRec(nn.Module):
     ) -> None:
         super().__init__()
         self.schema = schema = _with_item(Schema(schema))
-        refuse_parallel_columns(schema)
+        refuse_parallel_columns(schema, but_label=TARGET_LAG)
+        self.has_lags = bool(schema.parallel)
         features = sorted(schema.features, key=lambda feature: feature.pooling == "padded")
         if [feature.pooling == "padded" for feature in features] != [False, True] or schema.numbers:
             names = [*(feature.name for feature in features), *schema.numbers]
@@ -126,11 +131,23 @@ class SASRec(nn.Module):
         queries = self(batch, with_positions=True)["positions"]
         history = batch[self.history_feature]
         item = batch[self.item_feature]
+        length = history.shape[1]
+        # Column i has the target after position i, and the position whose query predicts it.
+        is_last = self._is_last(batch)
         shifted = F.pad(history[:, 1:], (0, 1), value=PADDING)
-        targets = torch.where(self._is_last(batch), item.unsqueeze(1), shifted)  # [batch, max_len]
+        targets = torch.where(is_last, item.unsqueeze(1), shifted)  # [batch, max_len]
+        sources = torch.arange(length, device=history.device).expand_as(history)
+        is_target = targets != PADDING
+        if self.has_lags:
+            lags = batch[TARGET_LAG].nan_to_num().to(history.device, torch.int64)
+            lags = torch.where(is_last, 1, F.pad(lags[:, 1:], (0, 1)))
+            sources = sources + 1 - lags
+            # A shorter `max_len` may have cut off the source.
+            is_target &= (lags > 0) & (sources >= 0)
         # Scoring the negatives takes most of the time, so padding is left out.
-        places = (targets != PADDING).flatten().nonzero()[:, 0]
+        places = is_target.flatten().nonzero()[:, 0]
         targets = targets.flatten()[places]
+        places = places - places % length + sources.flatten()[places]
         places = to_device(places, queries.device)
         queries = queries.flatten(0, 1).index_select(0, places)  # [targets, dim]
         drawn, _ = self.item_set.sample(self.uniform_negatives)
@@ -138,7 +155,7 @@ class SASRec(nn.Module):
         negative = queries @ self.item_vectors(drawn).T  # [targets, negatives]
         losses = F.softplus(negative.logsumexp(1) - positive)
         any_item = item.where(item != PADDING, history[:, 0])
-        return _sampling.positive_mean(losses, batch, any_item, places // history.shape[1])
+        return _sampling.positive_mean(losses, batch, any_item, places // length)
 
 
 def _with_item(schema: Schema) -> Schema:

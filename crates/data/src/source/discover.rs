@@ -529,23 +529,6 @@ impl Finder {
     }
 }
 
-/// Checks that none of `files` belongs to a table, for a caller that reads them by other means.
-///
-/// # Errors
-/// Fails with the table's format and `fix`, because such files include outdated rows.
-pub fn require_plain_files(files: &[String], fix: &str) -> Result<()> {
-    let mut finder = Finder::default();
-    for file in files {
-        let real = storage::canonical(file);
-        let marked = TableFormat::of_file(&real).map(|format| (file.clone(), format));
-        let table = marked.or_else(|| finder.enclosing_table(parent(&real).unwrap_or_default()));
-        if let Some((path, format)) = table {
-            return Err(format.refusal(&path, fix));
-        }
-    }
-    Ok(())
-}
-
 fn folders_of<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<String> {
     let folders = entries.into_iter().filter(|entry| matches!(entry, Entry::Folder(_)));
     folders.map(|folder| folder.path().to_owned()).collect()

@@ -65,16 +65,11 @@ impl TableFormat {
     /// Fails for `path`, which belongs to a table, unless Downpour can find the live rows.
     pub(crate) fn require_readable(&self, path: &str) -> Result<()> {
         let Some(fix) = self.fix else { return Ok(()) };
-        Err(self.refusal(path, fix))
-    }
-
-    /// Returns the error for reading `path`, which belongs to a table, as plain data.
-    pub(crate) fn refusal(&self, path: &str, fix: &str) -> Error {
         let noun = self.noun;
         let reason = format!(
             "this belongs to {noun}, whose data files include deleted and overwritten rows; {fix}"
         );
-        Error::file(path, reason)
+        Err(Error::file(path, reason))
     }
 }
 

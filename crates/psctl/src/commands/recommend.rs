@@ -4,9 +4,11 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Instant;
 
+use anyhow::bail;
 use arrow_array::{Float32Array, Int32Array, UInt32Array};
 use arrow_schema::{DataType, Field};
 use arrow_select::take::take;
+use downpour_data::Prepared;
 use downpour_predict::Predictor;
 use downpour_predict::recommend::{Match, Recommender, Side};
 use serde::Serialize;
@@ -93,14 +95,34 @@ pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
 }
 
 impl Args {
-    fn or_data<'a>(&'a self, paths: &'a [String]) -> &'a [String] {
-        if paths.is_empty() { &self.data } else { paths }
+    /// Returns the defaults of `--users`, `--items` and `--exclude`.
+    fn defaults(&self, model: &Predictor) -> anyhow::Result<[Vec<String>; 3]> {
+        let prepared = if self.users.is_empty() { Prepared::of(&self.data)? } else { None };
+        match prepared {
+            Some(Prepared { users: Some(users), items, events }) => {
+                return Ok([vec![users], vec![items], events]);
+            }
+            Some(_) if model.columns().iter().any(|column| column.name == "history") => bail!(
+                "--data: an earlier release has prepared this log without the users' present \
+                 histories, and those of its samples lack the newest item; prepare it again, or \
+                 pass --users"
+            ),
+            _ => {}
+        }
+        Ok(std::array::from_fn(|_| self.data.clone()))
     }
 
     fn read(&self, model: &Predictor, format: Format) -> anyhow::Result<Recommender> {
-        let sides = [(&self.users, &self.user_id), (&self.items, &self.item_id)]
-            .map(|(paths, id)| Side { paths: self.or_data(paths), id: id.as_deref() });
-        let exclude = if self.include_seen { &[] } else { self.or_data(&self.exclude) };
+        let mut all = self.defaults(model)?;
+        for (paths, given) in all.iter_mut().zip([&self.users, &self.items, &self.exclude]) {
+            if !given.is_empty() {
+                paths.clone_from(given);
+            }
+        }
+        let [users, items, exclude] = &all;
+        let sides = [(users, &self.user_id), (items, &self.item_id)]
+            .map(|(paths, id)| Side { paths, id: id.as_deref() });
+        let exclude = if self.include_seen { &[] } else { exclude.as_slice() };
         let file = self.common.file_spec(model)?;
         let bar = Progress::new(format);
         Ok(Recommender::new(model, sides, exclude, &file, &|rows| {
@@ -114,7 +136,7 @@ impl Args {
         let model = Predictor::load(&self.common.model)?;
         let found = self.read(&model, format)?;
         let Recommender { users, items, warnings, files, .. } = &found;
-        destination.check_is_none_of(files.iter().map(String::as_str))?;
+        destination.check_is_none_of(files.iter().chain(&self.data).map(String::as_str))?;
         warnings.iter().for_each(|warning| print_status!("warning: {warning}"));
 
         let mut fields = Vec::new();

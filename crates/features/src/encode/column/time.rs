@@ -9,7 +9,7 @@ const INEXACT: &str = "the value is not an exact time; write it as an integer or
 
 impl Column<'_> {
     /// Returns row `i` as a time: an integer as it is, and a timestamp as whole `unit`s since 1970.
-    pub(crate) fn time(
+    pub fn time(
         &self,
         i: usize,
         unit: Option<TimeUnit>,

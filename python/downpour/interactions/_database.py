@@ -1,0 +1,98 @@
+"""A temporary DuckDB database within a limit on memory.
+
+The queries of this package sort, group and join, which DuckDB can spill to disk however the events
+are spread over the users. It cannot do so for lists that a window or an aggregate collects.
+"""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeAlias
+
+from downpour import _native
+from downpour._base import _check
+from downpour.errors import DataError
+
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyConnection
+
+Database: TypeAlias = "DuckDBPyConnection"
+
+MEMORY_DEFAULT = "4GiB"
+_MEMORY_MIN = 512 << 20
+#: What DuckDB does not count: its code, the reader, and the batches on their way.
+_OWN_BYTES = 160 << 20
+#: The share of the rest that DuckDB gets. Its allocator keeps some of what it has freed.
+_DATABASE_SHARE = 0.6
+_THREAD_BYTES = 192 << 20
+
+
+def memory_bytes(memory: int | str) -> int:
+    size = _native.parse_size(_check.optional_size("memory", memory) or "")
+    if size is None or size < _MEMORY_MIN:
+        raise ValueError(f'memory must be a size from "{_MEMORY_MIN >> 20}MiB", got {memory!r}')
+    return size
+
+
+@contextmanager
+def connect(scratch: Path, memory: int) -> Iterator[Database]:
+    try:
+        import duckdb
+    except ModuleNotFoundError:
+        raise ModuleNotFoundError("prepare needs DuckDB; run `pip install duckdb`") from None
+
+    limit = int((memory - _OWN_BYTES) * _DATABASE_SHARE)
+    threads = max(1, min(os.cpu_count() or 1, limit // _THREAD_BYTES))
+    try:
+        # Tables in a file are compressed, and an event costs the same whether or not they fit.
+        config: dict[str, str | bool | int | float | list[str]] = {
+            "autoinstall_known_extensions": False
+        }
+        with duckdb.connect(scratch / "tables.duckdb", config=config) as database:
+            database.execute("pragma disable_checkpoint_on_shutdown")
+            database.execute("set temp_directory = ?", [str(scratch / "spill")])
+            database.execute(f"set memory_limit = '{limit}B'; set threads = {threads}")
+            database.execute("set global TimeZone = 'UTC'")
+            yield database
+    except duckdb.OutOfMemoryException as error:
+        cause = str(error).splitlines()[0]
+        raise MemoryError(f"prepare: {cause}; raise `memory`, or free the disk") from None
+    except duckdb.Error as error:
+        raise DataError(f"log: {error}") from None
+
+
+def quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
+
+
+def counts(database: Database, query: str) -> dict[str, int]:
+    """Returns the one row of a query by the names of its columns."""
+    result = database.sql(query)
+    [row] = result.fetchall()
+    return {name: count or 0 for name, count in zip(result.columns, row, strict=True)}
+
+
+def first(database: Database, query: str) -> str | None:
+    """Returns the first value of a query as text, if there is one."""
+    found = database.sql(f"select columns(*)::text from ({query} limit 1)").fetchall()
+    return found[0][0] if found else None
+
+
+def types(database: Database, table: str) -> dict[str, str]:
+    relation = database.sql(f"from {table}")
+    return dict(zip(relation.columns, map(str, relation.types), strict=True))
+
+
+def has_dates(database: Database, table: str = "log") -> bool:
+    return types(database, table)["time"].startswith(("DATE", "TIMESTAMP"))
+
+
+def write(database: Database, query: str, path: Path, group_rows: int = 1 << 16) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    options = f"format parquet, row_group_size {group_rows}"
+    database.execute(f"copy ({query}) to {literal(str(path))} ({options})")

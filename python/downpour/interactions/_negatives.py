@@ -1,0 +1,50 @@
+"""Draws the negatives of a ranker's samples from the items that were on offer at their time."""
+
+from downpour.interactions._database import Database, has_dates
+from downpour.interactions._settings import Settings
+
+
+def with_negatives(database: Database, samples: str, settings: Settings, part: int) -> str:
+    """Returns a query for `samples` and their negatives, whose `draw` is above 0.
+
+    Later parts must not decide the negatives, or a model could tell their positives apart.
+    """
+    moment = settings.moment
+    period, reach = "0", "[0]"
+    if settings.offered_for is not None:
+        time = "epoch(time)" if has_dates(database) else "time"
+        period, reach = f"floor({time} / {settings.offered_for})::bigint", "[0, 1]"
+    # Unlike `hash`, this is the same in every version of DuckDB.
+    random = f"md5_number_lower(concat_ws(' ', {settings.seed}, seq, draw))"
+    known = f"from events where part <= {part} union all by name from"
+    # The items that are on offer at a moment have the lowest numbers of its period.
+    database.execute(f"""
+        create or replace table offers as
+        select *, row_number() over (partition by period order by since, item) - 1 as number from (
+            select period, item, min({moment}) as since from (
+                select {period} + unnest({reach}) as period, item, {moment} from ({known} past)
+            ) group by all
+        );
+        create or replace table sized as
+        select own.*, size from (select *, {period} as period from ({samples}) where is_chosen) own
+        asof join (select period, since, max(number) + 1 as size from offers group by all) sizes
+        on own.period = sizes.period and own.{moment} >= sizes.since;
+        create or replace table drawn as
+        select draws.* exclude (item, period, size, number), offers.item from (
+            select *, ({random} % size::ubigint)::bigint as number
+            from (select *, unnest(range(1, {settings.negatives + 1})) as draw from sized)
+        ) draws join offers using (period, number);
+        drop table sized
+    """)
+    labels = [f"0 as {own.value}" for own in settings.label_columns]
+    labels += [f"null as {own.value}" for own in settings.own if own.kind == "label"]
+    database.execute(f"""
+        create or replace table negatives as
+        select drawn.* replace ({", ".join(labels)}) from drawn left join (
+            select user, item, min({moment}) as since from ({known} earlier)
+            where is_chosen group by all
+        ) using (user, item)
+        where since is null or since > {moment};
+        drop table drawn
+    """)
+    return f"select *, 0 as draw from ({samples}) union all by name from negatives"
