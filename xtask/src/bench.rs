@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 14] = [
+pub(crate) static BENCHMARKS: [Benchmark; 15] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -49,6 +49,11 @@ pub(crate) static BENCHMARKS: [Benchmark; 14] = [
         name: "size",
         description: "many files, wide rows, hundreds of tables, and exports of large models",
         prepare: |build| build.on_wheel("size.py", &["onnx onnxruntime pandas psutil"]),
+    },
+    Benchmark {
+        name: "prepare",
+        description: "the CPU time and memory for preparing a log, against its size",
+        prepare: |build| build.on_wheel("prepare.py", &["duckdb"]),
     },
     Benchmark {
         name: "tables",
