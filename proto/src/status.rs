@@ -22,6 +22,10 @@ pub use stream::Stream;
 pub use validation::{BestScore, Checkpoint, Validation};
 pub use worker::{LostPushes, RolledBack, Worker};
 
+/// The exit status of a supervised server that has discarded a job without a checkpoint location.
+/// Its supervisor expects that when it stops a cluster, unlike a save that has failed.
+pub const EXIT_DISCARDED: u8 = 3;
+
 /// Sums rates. Returns 0 for an empty iterator, where `sum` would return -0.
 pub fn total(rates: impl Iterator<Item = f64>) -> f64 {
     rates.fold(0.0, |sum, rate| sum + rate)

@@ -70,7 +70,7 @@ impl Running {
         paths: Paths,
         schema: &downpour_features::Schema,
         options: Options,
-        look_ahead: Option<usize>,
+        (look_ahead, has_gradients): (Option<usize>, bool),
     ) -> Result<Self> {
         let job = &shared.job;
         let mut state = shared.state.lock();
@@ -117,6 +117,7 @@ impl Running {
             builder = builder
                 .validation(Validation { assists: options.assists, ..validation.validation()? });
         }
+        state.require_last_step(Some(&builder), has_gradients)?;
         shared.passes.lock().await_chief(options.awaits_chief);
         let Some(steps) = shared.passes.lock().start(builder, options.first_epoch)? else {
             return Ok(Self::Skipped);
@@ -254,12 +255,14 @@ impl Loop {
         schema: &Schema,
         options: Options,
         look_ahead: Option<usize>,
+        has_gradients: bool,
     ) -> PyResult<Self> {
         let shared = job.0.get(py)?.clone();
         let paths = paths.get(py)?;
         let schema = schema.0.clone();
         wait(py, move || {
-            let started = Running::start(&shared, paths, &schema, options, look_ahead);
+            let started =
+                Running::start(&shared, paths, &schema, options, (look_ahead, has_gradients));
             let running = shared.explain(started)?;
             Ok(Self::of(shared, running))
         })
@@ -271,27 +274,37 @@ impl Loop {
         py: Python<'_>,
         job: &Job,
         paths: Vec<String>,
+        schema: &Schema,
         seed: Option<u64>,
     ) -> PyResult<Option<Self>> {
         let shared = job.0.get(py)?.clone();
+        let schema = schema.0.clone();
         wait(py, move || {
             // The previous loop holds the state while it closes.
             drop(shared.state.lock());
-            let skips = shared.explain(shared.passes.lock().skip(&shared.job, &paths, seed))?;
+            let skips =
+                shared.explain(shared.passes.lock().skip(&shared.job, &paths, &schema, seed))?;
             Ok(skips.then(|| Self::of(shared, Running::Skipped)))
         })
     }
 
     /// Starts a training loop whose batches [`Loop::feed`] announces.
     #[staticmethod]
-    fn fed(py: Python<'_>, job: &Job, tables: Vec<String>, depth: Option<usize>) -> PyResult<Self> {
+    fn fed(
+        py: Python<'_>,
+        job: &Job,
+        tables: Vec<String>,
+        depth: Option<usize>,
+        has_gradients: bool,
+    ) -> PyResult<Self> {
         let shared = job.0.get(py)?.clone();
         wait(py, move || {
             let mut state = shared.state.lock();
             let tables = tables.iter().map(|name| shared.job.existing_table(name));
             let tables = tables.collect::<Result<Vec<_>>>()?;
             let started = state
-                .end_manual()
+                .require_last_step(None, has_gradients)
+                .and_then(|()| state.end_manual())
                 .and_then(|()| shared.job.fed_loop(&tables, depth, state.on_nonfinite()));
             let (feed, steps) = shared.explain(started)?;
             // The feed reads ahead, but each batch reaches the program only with its own step.

@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import json
 import os
 import signal
 import time
@@ -157,11 +158,12 @@ def assert_is_of_one_moment(cluster, location, checkpoint, name, size):
             run.step(batch["row"])
         assert (run.counts(size) == 1).all()
         assert run.totals(size) == {size}
-        try:
-            run.job.close()
-        except downpour.UsageError as error:
-            # The group had other rates, so a finished checkpoint has not been trained with these.
-            assert samples == size and "already finished this data" in str(error)
+        stored = json.loads((location / name / checkpoint / "manifest.json").read_text())
+        if stored["manifest"]["task_queue"].get("epoch"):
+            assert samples == size
+            # The group had other settings, so nothing has been trained with these.
+            with pytest.raises(downpour.UsageError, match="already finished this data"):
+                run.job.close()
     return samples
 
 

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import numpy as np
 import pytest
+import torch
 from clusters import JOB, KEYS, Cluster, Counter, counts, listed, run_psctl, wait_until
 from support import PROGRAMS, write_parquet
 
@@ -225,6 +226,86 @@ def test_worker_says_why_its_checkpoints_fail(tmp_path, caplog):
         for batch in job.loader({"t": KEYS}, {"dim": 2, "key": [{"column": "t", "raw": True}]}):
             model.push(batch["t"])
         assert any("are failing" in warning and str(own) in warning for warning in job.warnings)
+
+
+@pytest.mark.parametrize("loop", ["loader", pytest.param("own", marks=pytest.mark.full)])
+def test_checkpoints_that_keep_failing_stop_the_program(tmp_path, caplog, monkeypatch, loop):
+    own, aside = tmp_path / "own", tmp_path / "aside"
+    keys = list(range(100, 5100))
+    schema = {"dim": 2, "key": [{"column": "t", "raw": True}]}
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(own, checkpoint_every="1s")
+        model = Counter(job)
+        if loop == "loader":
+            batches = (batch["t"] for batch in job.loader({"t": keys}, schema, 1))
+        else:
+            batches = ([key] for key in keys)
+        trained = []
+
+        def step():
+            batch = next(batches)
+            model.push(batch)
+            trained.append(int(batch[0]))
+
+        step()
+        job.save()
+        own.rename(aside)
+        own.touch()
+        wait_until(lambda: step() or "checkpoints are failing" in caplog.text)
+        monkeypatch.setenv("DOWNPOUR_CHECKPOINT_PATIENCE_S", "0")
+        with pytest.raises(downpour.ClusterError, match=f"training stops: .*{own}"):
+            wait_until(step)
+        assert counts(job, keys) == np.isin(keys, trained).tolist()
+        cluster.leave()
+        own.unlink()
+        aside.rename(own)
+        if loop == "loader":
+            job = cluster.job(own)
+            model = Counter(job)
+            for batch in job.loader({"t": keys}, schema, 4096):
+                model.push(batch["t"])
+            assert set(counts(job, keys)) == {1}
+
+
+def test_a_failed_checkpoint_is_tried_again_before_a_stop(tmp_path, caplog, monkeypatch):
+    own, aside = tmp_path / "own", tmp_path / "aside"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(own, checkpoint_every="50steps")
+        model = Counter(job)
+        model.push()
+        saved = job.save()
+        own.rename(aside)
+        own.touch()
+        model.push(times=60)
+        wait_until(lambda: counts(job) and "checkpoints are failing" in caplog.text)
+        own.unlink()
+        aside.rename(own)
+        monkeypatch.setenv("DOWNPOUR_CHECKPOINT_PATIENCE_S", "0")
+        model.push()
+        wait_until(lambda: listed(own)[-1]["checkpoint"] != saved)
+        model.push(times=3)
+        assert set(counts(job)) == {65}
+
+
+@pytest.mark.full
+def test_optimizer_state_that_cannot_be_stored_stops_the_program(tmp_path, monkeypatch):
+    monkeypatch.setattr("downpour._training._owner._UPLOAD_SECONDS", 0)
+    with Cluster(tmp_path, servers=2) as cluster:
+        job = cluster.job(timeout=3)
+        model = torch.nn.Sequential(downpour.nn.Embedding("t", 2), torch.nn.Linear(2, 1))
+        optimizer = job.optimizer(model, dense=torch.optim.Adam(model[1].parameters()))
+
+        def step():
+            optimizer.zero_grad()
+            model(torch.tensor([1])).sum().backward()
+            optimizer.step()
+
+        step()
+        monkeypatch.setenv("DOWNPOUR_CHECKPOINT_PATIENCE_S", "1")
+        cluster.coordinator.kill()
+        with pytest.raises(downpour.ClusterError, match=r"optimizer state.*training stops"):
+            wait_until(step)
+        cluster.coordinator.start()
 
 
 def test_default_retention_keeps_what_the_user_has_asked_for(cluster, tmp_path):

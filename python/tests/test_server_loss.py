@@ -1,9 +1,12 @@
 """A server that stops or crashes leaves a whole model, or an error."""
 
 import json
+import subprocess
+from subprocess import PIPE
 
 import pytest
-from clusters import JOB, Cluster, Counter, counts, wait_until
+from clusters import JOB, Cluster, Counter, counts, new_address, wait_until
+from support import PROGRAMS
 
 import downpour
 
@@ -52,6 +55,17 @@ def test_stopping_server_hands_over_what_it_cannot_save(tmp_path):
         first.child.terminate()
         assert first.child.wait(120) == 1
         assert first.count("discarding the last replicas")
+
+
+def test_supervised_server_that_discards_a_job_does_not_succeed(tmp_path):
+    with Cluster(tmp_path, servers=0) as cluster:
+        flags = ["--supervised", f"--listen={new_address()}", f"--coordinators={cluster.address}"]
+        command = [PROGRAMS / "downpour-ps", "--name=ps", *flags]
+        with subprocess.Popen(command, stdin=PIPE, stderr=PIPE, text=True) as server:
+            Counter(cluster.job()).push()
+            cluster.leave()
+            _, log = server.communicate("save\n", timeout=120)
+        assert server.returncode == 3 and "discarding the last replicas" in log
 
 
 def test_lost_shard_returns_the_whole_job_to_its_checkpoint(tmp_path):

@@ -1,7 +1,9 @@
 """What a loader trains after a worker has left it."""
 
+import collections
 import contextlib
 import itertools
+import os
 import subprocess
 import sys
 import threading
@@ -10,7 +12,17 @@ from pathlib import Path
 
 import pytest
 import torch
-from clusters import JOB, KEYS, Cluster, Counter, counts, doomed, steps_in_groups, wait_until
+from clusters import (
+    JOB,
+    KEYS,
+    Cluster,
+    Counter,
+    counts,
+    doomed,
+    save_unevenly,
+    steps_in_groups,
+    wait_until,
+)
 from support import DIM, INIT, SCHEMA, Net, loss_of, train, write_clicks
 
 import downpour
@@ -374,7 +386,7 @@ def test_other_data_waits_for_the_batches_that_a_worker_holds(cluster, job, capl
     assert counts(job) == [1 + (ending == "step")] * len(KEYS)
 
 
-def test_workers_may_carry_gradients_over_to_other_data(cluster, job):
+def test_workers_may_skip_their_last_batches_before_other_data(cluster, job):
     keys = list(range(1, 8193))
     has_batch = threading.Barrier(2, timeout=60)
 
@@ -384,13 +396,99 @@ def test_workers_may_carry_gradients_over_to_other_data(cluster, job):
             count_with(counter, batch).backward()
             if index == 0:
                 has_batch.wait()
+        counter.optimizer.zero_grad()
         for batch in worker.loader({"key": keys}, KEY_SCHEMA, 64, seed=1):
             count_with(counter, batch).backward()
         counter.optimizer.step()
 
     with cluster.job(job.name, worker=1) as other, ThreadPoolExecutor() as pool:
         list(pool.map(work, [job, other]))
-    assert counts(job, keys) == [2] * len(keys)
+    assert counts(job, keys) == [1] * len(keys)
+
+
+@pytest.mark.parametrize("next_loop", ["loader", "prefetch"])
+@pytest.mark.parametrize("look_ahead", [None, 1])
+def test_other_data_needs_the_last_step_first(cluster, job, look_ahead, next_loop):
+    with (
+        pytest.raises(downpour.UsageError, match="have had no step"),
+        cluster.job(job.name, worker=1) as worker,
+    ):
+        hold_the_last_batch(worker, look_ahead)
+        if next_loop == "loader":
+            next(iter(worker.loader(RECORDS, KEY_SCHEMA, 4, seed=1)))
+        else:
+            next(iter(worker.prefetch([torch.tensor([1])], lambda keys: {"t": keys})))
+    assert sum(counts(job)) == 12
+    count_all(job)
+    assert counts(job) == ONCE
+
+
+def test_a_refused_loop_starts_after_the_last_step(job):
+    counter = hold_the_last_batch(job, None)
+    other = job.loader(RECORDS, KEY_SCHEMA, 4, seed=1)
+    with pytest.raises(downpour.UsageError, match="have had no step"):
+        list(other)
+    counter.optimizer.step()
+    for batch in other:
+        counter.push(batch["key"])
+    assert counts(job) == [2] * len(KEYS)
+
+
+class Totals(torch.nn.Module):
+    """Counts the samples in the rows of their keys, and in each of many dense blocks."""
+
+    def __init__(self, job, is_owned):
+        super().__init__()
+        self.rows = downpour.nn.Embedding("t", 1, init=downpour.init.Constant(0.0))
+        self.total = torch.nn.Parameter(torch.zeros(300_000))
+        rule = downpour.optim.SGD(lr=1.0)
+        dense = torch.optim.SGD([self.total], lr=1.0) if is_owned else rule
+        self.optimizer = job.optimizer(self, rule, dense)
+
+    def table(self, keys):
+        return self.rows(keys).sum() + len(keys) * self.total.sum()
+
+
+@pytest.mark.parametrize(
+    ("look_ahead", "group", "mode", "is_owned"),
+    [
+        (0, 2, "async", False),
+        (1, 3, "async", True),
+        pytest.param(0, 4, "hybrid", False, marks=pytest.mark.full),
+        pytest.param(0, 2, "sync", False, marks=pytest.mark.full),
+        pytest.param(0, 1, "async", False, marks=pytest.mark.full),
+    ],
+)
+def test_regrouping_a_cut_off_step_counts_each_sample_once(
+    tmp_path, look_ahead, group, mode, is_owned
+):
+    # Some keys are in one record, and the others in several batches.
+    keys = [*range(100, 132), *[1, 2, 3, 4, 5, 6, 7, 8] * 4]
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+
+        def start():
+            job = cluster.job(location, shards=3, consistency=mode, staleness_correction=False)
+            model = Totals(job, is_owned)
+            return job, model, job.loader({"key": keys}, KEY_SCHEMA | {"dim": 1}, 16)
+
+        job, model, loader = start()
+        with doomed(loader) as batches:
+            steps = steps_in_groups(model, [next(batches)], 0, 1)
+            save_unevenly(cluster, location, lambda: (next(steps), counts(job)))
+            cluster.evict_workers()
+        cluster.leave()
+        cluster.psctl("checkpoint", "restore", location, JOB, "--replace", "-y")
+        job, model, loader = start()
+        assert 0 < sum(counts(job, sorted(set(keys)))) < 16
+        loader.look_ahead = look_ahead
+        for _ in steps_in_groups(model, loader, look_ahead, group):
+            model.total.grad = None
+        expected = collections.Counter(keys)
+        assert counts(job, list(expected)) == pytest.approx(list(expected.values()), abs=1e-4)
+        job.refresh()
+        assert [float(end) for end in model.total.detach().aminmax()] == pytest.approx([64, 64])
+        assert job.progress == 64
 
 
 @pytest.mark.parametrize(("look_ahead", "group"), [(0, 2), (None, 2), (1, 1)])
@@ -489,6 +587,46 @@ def test_a_corrected_file_is_not_taken_for_the_trained_one(cluster, job, tmp_pat
     with pytest.raises(downpour.UsageError, match="has been written again"):
         program(paths[0])
     assert program(paths[1]) == 20_000
+
+
+@pytest.mark.parametrize("later", ["files", pytest.param("stream", marks=pytest.mark.full)])
+@pytest.mark.parametrize("change", ["grow", "roll", "rewrite", "correct", "overwrite", "delete"])
+def test_a_restart_does_not_skip_rewritten_data(cluster, job, tmp_path, change, later):
+    history, events = tmp_path / "history", tmp_path / "events"
+
+    def write(path, keys):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("key\n" + "".join(f"{key}\n" for key in keys))
+        os.utime(path, (1000, 1000 + sum(keys)))
+
+    def program():
+        with cluster.job(job.name, worker=1, fresh=False) as worker:
+            counter = Counter(worker)
+            for batch in worker.loader(history, KEY_SCHEMA, 8192):
+                counter.push(batch["key"])
+            data = downpour.Stream(events, max_delay="20ms") if later == "stream" else events
+            with contextlib.closing(iter(worker.loader(data, KEY_SCHEMA, 1))) as batches:
+                for batch in itertools.islice(batches, 40):
+                    counter.push(batch["key"])
+
+    write(history / "a.csv", [1] * 20_000)
+    write(history / "b.csv", [2])
+    write(events / "e.csv", range(100, 180))
+    program()
+    if change in ("roll", "overwrite", "delete"):
+        (history / "b.csv").unlink()
+    if change in ("overwrite", "delete"):
+        (history / "a.csv").unlink()
+    if change == "correct":
+        write(history / "a.csv", [1] * 10_000 + [3] + [1] * 9_999)
+    elif change != "delete":
+        write(history / ("b.csv" if change == "rewrite" else "c.csv"), [3])
+    if change in ("rewrite", "correct") or (change, later) == ("overwrite", "files"):
+        with pytest.raises(downpour.UsageError, match="since the job trained on it"):
+            program()
+        history.rename(tmp_path / "aside")
+    program()
+    assert counts(job, [1, 2, 3, *range(100, 180)]) == [20_000, 1, 0] + [1] * 80
 
 
 def test_an_unfinished_write_stops_only_a_new_run(cluster, job, clicks):

@@ -1,9 +1,11 @@
 """An evaluation scores one version of the model, whatever the other workers do meanwhile."""
 
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import pandas as pd
 import pytest
 import torch
 from clusters import KEYS, Counter, counts, wait_until
@@ -253,6 +255,45 @@ def test_a_late_chief_learns_that_its_data_was_trained(cluster, job):
     assert not warns(day(1)) and evaluate(job, day(1))[0]["rmse"] == 0
     train(job, counter, day(0))
     assert not warns(day(0)) and evaluate(job, day(0))[0]["rmse"] == 4
+
+
+@pytest.mark.parametrize("kind", ["folder", "delta"])
+def test_files_that_a_stream_has_trained_get_no_metrics(cluster, job, tmp_path, kind):
+    root = tmp_path / "stream"
+
+    def add(number):
+        rows = pd.DataFrame(day(number))
+        if kind == "delta":
+            write = pytest.importorskip("deltalake").write_deltalake
+            write(root, rows.assign(day=number), mode="append", partition_by="day")
+            return
+        path = root / f"day={number}/0.parquet"
+        path.parent.mkdir(parents=True)
+        rows.to_parquet(path)
+        os.utime(path, (1000, 1000 + number))
+
+    def catch_up(worker, counter):
+        train(worker, counter, downpour.Stream(root, follow=False, start="latest"))
+
+    def errors(*days):
+        return [evaluate(job, f"{root} where day = {number}")[0]["rmse"] for number in days]
+
+    add(0)
+    with cluster.job(job.name, worker=1) as earlier:
+        counter = Counter(earlier)
+        catch_up(earlier, counter)
+        add(1)
+        catch_up(earlier, counter)
+    add(2)
+    counter = Counter(job)
+    assert errors(0, 1, 2) == [0, None, 0]
+    catch_up(job, counter)
+    assert errors(1, 2) == [4, 4], "a program may score its own training data"
+    add(3)
+    with cluster.job(job.name, worker=1, fresh=False) as other:
+        catch_up(other, Counter(other))
+    add(4)
+    assert errors(3, 4) == [None, 0]
 
 
 def test_trained_data_is_known_by_any_seed(cluster, job):

@@ -67,6 +67,15 @@ impl TrainBuilder {
         Ok(self)
     }
 
+    /// See [`downpour_engine::TrainBuilder::require_trained_settings`].
+    ///
+    /// # Errors
+    /// Fails if the job has finished the data with other optimizers.
+    pub fn require_trained_settings(mut self) -> Result<Self> {
+        self.inner = self.inner.require_trained_settings()?;
+        Ok(self)
+    }
+
     /// Sets the device of each step's tensors, including the embeddings. Default: the CPU.
     pub fn device(mut self, device: Device) -> Self {
         self.device = device;

@@ -96,6 +96,11 @@ impl Service {
             if job.view.requests.restore.is_some() {
                 status.loaded_shards = liveness.loaded_shards(&job.view);
             }
+            if let Some(queue) = task_queue.filter(|_| request.run.is_some_and(|run| run.cursors)) {
+                let positions = queue.positions().into_iter();
+                status.cursors =
+                    positions.map(|(id, position)| (id, position.cursor.to_string())).collect();
+            }
             if request.with_sessions {
                 status.sessions = sessions(job, task_queue, &liveness);
             }

@@ -52,7 +52,7 @@ pub use source::files::contents::Contents;
 pub use source::files::listed::Listed;
 pub use source::files::unlabeled::{Rows, Unlabeled};
 pub use source::files::{Files, Summary, latest_versions, open, open_all_columns, open_at};
-pub use source::frame::Frame;
+pub use source::frame::{Frame, is_frame};
 pub use source::inventory::Inventory;
 pub use source::lines::Rejects;
 pub use source::nested::select_columns;

@@ -35,7 +35,7 @@ use crate::Files;
 use crate::source::bucket::Buckets;
 use crate::source::selector::Selector;
 pub use crate::source::selector::is_topic;
-use crate::source::storage::{Entry, Storage, canonical, join};
+use crate::source::storage::{Entry, Storage, canonical, file_name, join, parent};
 
 /// The shortest time between two searches for new files in a bucket, whose requests cost money.
 const BUCKET_POLL: Duration = Duration::from_secs(2);
@@ -142,6 +142,11 @@ pub trait Stream: Send + Sync {
         Ok(target.into())
     }
 
+    /// Returns for each of `files` whether it is one of the stream's, and begins before `cursor`.
+    fn passed(&self, _cursor: &str, files: &Files) -> Result<Vec<bool>> {
+        Ok(vec![false; files.files().len()])
+    }
+
     /// Reads a task. Every block but the last has `block_rows` records, or as many whole lists as
     /// fit. They and their order depend only on the task, so every worker derives the same steps.
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks>;
@@ -172,12 +177,7 @@ pub fn open_stream(
     refuse(options.schema_registry.is_some(), Setting::SchemaRegistry, "a Kafka topic")?;
 
     let selector = Selector::parse(path)?;
-    let wildcard =
-        selector.path.find(['*', '?', '[']).filter(|_| !Path::new(selector.path).exists());
-    let name_start = |at| selector.path[..at].rfind('/').map_or(0, |slash| slash + 1);
-    let (folder, pattern) =
-        selector.path.split_at(wildcard.map_or(selector.path.len(), name_start));
-    let root = canonical(folder);
+    let (root, pattern) = root_and_pattern(selector.path);
     let buckets = Arc::new(Buckets::followed());
     let storage = Storage { buckets: buckets.clone() };
     match storage.find(&root)? {
@@ -199,6 +199,32 @@ pub fn open_stream(
     }
     let stream = FolderStream::new(name, &root, options, reader);
     Ok(Arc::new(OutageGuard { stream, buckets }))
+}
+
+/// Divides a path into its canonical folder and the pattern below that.
+fn root_and_pattern(path: &str) -> (String, &str) {
+    let wildcard = path.find(['*', '?', '[']).filter(|_| !Path::new(path).exists());
+    let name_start = |at| path[..at].rfind('/').map_or(0, |slash| slash + 1);
+    let (folder, pattern) = path.split_at(wildcard.map_or(path.len(), name_start));
+    (canonical(folder), pattern)
+}
+
+/// Returns the path of a file below the canonical folder `root`. The file may itself be a link.
+fn name_below(root: &str, path: &str) -> Option<String> {
+    let root = join(root, "");
+    let resolved = || join(&canonical(parent(path).unwrap_or_default()), file_name(path));
+    path.strip_prefix(&root)
+        .map(Into::into)
+        .or_else(|| resolved().strip_prefix(&root).map(Into::into))
+}
+
+/// Returns true if any of `files` is in the folder of the stream with this [name](Stream::name).
+#[must_use]
+pub fn holds_any(name: &str, files: &Files) -> bool {
+    Selector::parse(name).is_ok_and(|selector| {
+        let (root, _) = root_and_pattern(selector.path);
+        files.files().any(|path| name_below(&root, path).is_some())
+    })
 }
 
 /// Formats a cursor or a definition.

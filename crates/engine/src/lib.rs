@@ -72,6 +72,7 @@ mod lifecycle;
 mod loss;
 pub mod metrics;
 pub mod options;
+mod outage;
 mod records;
 mod spec;
 mod tasks;

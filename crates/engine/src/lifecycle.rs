@@ -4,6 +4,7 @@
 mod best;
 mod builder;
 mod checkpoints;
+mod outage;
 mod relayout;
 mod replacement;
 mod restore;

@@ -5,9 +5,11 @@
 
 mod contents;
 mod data;
+mod history;
 mod inventory;
 mod model;
 
 pub use data::DataRecord;
 pub(crate) use data::{data_id, unversioned, versioned_id};
+pub(crate) use history::has_streamed;
 pub use model::ModelRecord;

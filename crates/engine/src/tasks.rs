@@ -49,7 +49,7 @@ use leases::{Grant, TaskLeases};
 use ledger::Ledger;
 pub(crate) use ledger::{StepEnd, TaskRows};
 pub(crate) use loops::{Loops, TrainProgress};
-pub(crate) use marks::{KnownMarks, TaskMarks};
+pub(crate) use marks::{KnownMarks, TaskMarks, has_steps};
 use stream::StreamLeases;
 pub(crate) use stream::StreamTask;
 pub use trials::Failure;

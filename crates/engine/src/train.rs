@@ -34,6 +34,7 @@ mod sharing;
 mod step;
 mod step_state;
 mod traces;
+mod unpushed;
 mod validation;
 mod wakeup;
 
@@ -561,6 +562,9 @@ impl Steps {
             return Err(open_step_error(Blocker::Round));
         }
         self.report_skipped();
+        if self.context.trains {
+            self.job.checkpointer().check_periodic()?;
+        }
         if self
             .tasks
             .as_ref()

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use crate::asynchrony::Asynchrony;
 use crate::batch::{Gather, Rows, lookup, pull};
 use crate::connection::{Connection, with_session_error};
+use crate::outage::Outage;
 use crate::spec::{Table, TableHandle};
 use crate::{Error, Result};
 pub(crate) use optimizers::{LrScales, RunStart};
@@ -32,7 +33,8 @@ pub struct Variables {
     /// Learns of every assignment, which makes earlier pulls outdated.
     asynchrony: Arc<Mutex<Asynchrony>>,
     /// The thread of the last [`Variables::offer_workers_state`].
-    upload: Mutex<Option<JoinHandle<()>>>,
+    upload: Mutex<Option<JoinHandle<Result<()>>>>,
+    upload_outage: Mutex<Outage>,
 }
 
 /// A dense variable that this process pulls with each step.
@@ -65,6 +67,7 @@ impl Variables {
             optimizers,
             asynchrony,
             upload: Mutex::default(),
+            upload_outage: Mutex::default(),
         }
     }
 

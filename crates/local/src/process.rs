@@ -332,7 +332,7 @@ impl Process {
         let end = Instant::now() + deadline;
         while self.is_running() {
             match self.poll()? {
-                Some(status) if status.success() => {}
+                Some(status) if status.success() || self.has_discarded(status) => {}
                 Some(status) => return Err(self.crashed(status)),
                 None if Instant::now() < end => std::thread::sleep(POLL),
                 None => {
@@ -343,6 +343,12 @@ impl Process {
         }
         self.status = None;
         Ok(())
+    }
+
+    /// Returns true for a server that has ended with a job that nothing was meant to save.
+    fn has_discarded(&self, status: ExitStatus) -> bool {
+        !self.http.is_empty()
+            && status.code() == Some(downpour_proto::status::EXIT_DISCARDED.into())
     }
 
     fn exit_timeout(&self, waited: Duration) -> Error {

@@ -30,7 +30,9 @@ use serde::de::DeserializeOwned;
 
 use crate::graph::Graph;
 use crate::inherited::InheritedMeaning;
-use crate::training_data::{FileIds, InheritedRuns, TrainedContents, TrainingData};
+use crate::training_data::{
+    FileIds, InheritedRuns, TrainedContents, TrainedFile, TrainedStream, TrainingData,
+};
 use crate::{Error, ModelSpec, Result};
 
 /// What the weights mean. It changes only by compare-and-set, so of two workers with different
@@ -90,6 +92,18 @@ pub static FILE_CONTENTS: Attached<Vec<TrainedContents>> = Attached {
     key: "file-contents",
     decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
     encode: |contents| serde_json::to_vec(contents).expect("contents serialize to JSON"),
+};
+/// The files of the latest runs, oldest first.
+pub static TRAINED_FILES: Attached<Vec<TrainedFile>> = Attached {
+    key: "trained-files",
+    decode: TrainedFile::list_from_bytes,
+    encode: |files| files.iter().copied().flat_map(TrainedFile::to_bytes).collect(),
+};
+/// The latest folders and tables that the job has read as streams, oldest first.
+pub static TRAINED_STREAMS: Attached<Vec<TrainedStream>> = Attached {
+    key: "trained-streams",
+    decode: |content| serde_json::from_slice(content).map_err(|error| error.to_string()),
+    encode: |streams| serde_json::to_vec(streams).expect("streams serialize to JSON"),
 };
 /// The [ID](downpour_checkpoint::manifest::validation_id) of the validation whose model has the
 /// best score. The validator sets it before it takes the checkpoint, because the task queue records

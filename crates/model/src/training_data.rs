@@ -156,6 +156,47 @@ pub struct TrainedContents {
     pub digest: u64,
 }
 
+/// An entry of [`TRAINED_FILES`](crate::properties::TRAINED_FILES).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TrainedFile {
+    /// The [first key](RunKey::first) of the plan that had the file.
+    pub plan: u64,
+    /// A hash of its path.
+    pub path: u32,
+    /// The low bits of its ID, as in [`FileIds`].
+    pub id: u32,
+}
+
+impl TrainedFile {
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
+        let Self { plan, path, id } = self;
+        (u128::from(plan) | u128::from(path) << 64 | u128::from(id) << 96).to_le_bytes()
+    }
+
+    pub(crate) fn list_from_bytes(content: &[u8]) -> Result<Vec<Self>, String> {
+        let file = |bits: u128| Self {
+            plan: bits as u64,
+            path: (bits >> 64) as u32,
+            id: (bits >> 96) as u32,
+        };
+        match content.as_chunks() {
+            (files, []) => Ok(files.iter().copied().map(u128::from_le_bytes).map(file).collect()),
+            _ => Err(format!("{} bytes are not a list of files", content.len())),
+        }
+    }
+}
+
+/// An entry of [`TRAINED_STREAMS`](crate::properties::TRAINED_STREAMS).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrainedStream {
+    /// The stream's data ID.
+    pub id: String,
+    /// Its canonical folder, followed by any pattern and condition.
+    pub path: String,
+    /// The cursor at which the job has started.
+    pub first_cursor: String,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

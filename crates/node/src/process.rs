@@ -58,12 +58,29 @@ pub fn admit_own_user_only(service: &str) -> Result<(), ExitCode> {
     })
 }
 
+/// An error that ends a process with another status than 1.
+#[derive(Debug)]
+pub struct Exit {
+    /// The exit status.
+    pub status: u8,
+    /// What has happened.
+    pub message: String,
+}
+
+impl std::fmt::Display for Exit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Exit {}
+
 /// Runs `serve` as the process `service`, with a multi-threaded runtime, telemetry, signal handling
 /// and the HTTP endpoint.
 ///
 /// When `serve` returns, tasks spawned on the [`Shutdown`] get `shutdown_ms` to finish, and traces
 /// are flushed. Returns status 0 after a clean shutdown. Otherwise prints the error to stderr and
-/// returns status 1.
+/// returns status 1, or that of an [`Exit`].
 pub fn run<F, S>(service: &'static str, common: &Common, serve: S) -> ExitCode
 where
     S: FnOnce(Node) -> F,
@@ -86,7 +103,7 @@ where
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{service}: {error:#}");
-            ExitCode::FAILURE
+            error.downcast_ref::<Exit>().map_or(ExitCode::FAILURE, |exit| exit.status.into())
         }
     }
 }

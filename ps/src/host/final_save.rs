@@ -29,12 +29,12 @@ const FAILURES_PER_LOCATION: u32 = 2;
 
 /// Freezes a job's replicas on this server, and saves the job. Retries until the deadline, because
 /// another checkpoint or an election may be in progress. A job that has no location is handed over
-/// to other servers instead.
+/// to other servers instead. Returns a message if a supervised server discards such a job.
 pub(crate) async fn save(
     server: &ServerState,
     job: JobId,
     deadline: Instant,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<String>> {
     let name = server.view(job).map(|view| view.spec.name.clone()).unwrap_or_default();
     let mut saving = FinalSave {
         server,
@@ -61,7 +61,7 @@ pub(crate) async fn save(
     let mut cause = anyhow!("the checkpoint is still in progress; raise --save-timeout-ms");
     while let Ok(step) = timeout_at(deadline, saving.step()).await {
         match step {
-            Ok(true) => return Ok(()),
+            Ok(true) => return Ok(None),
             Ok(false) => {}
             Err(error) => cause = error,
         }
@@ -86,20 +86,19 @@ async fn hand_over_or_discard(
     job: JobId,
     name: &str,
     deadline: Instant,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<String>> {
     let loss = format!(
         "discarding the last replicas of job {name:?}, which has no checkpoint location; give it \
          one, or start servers with --save-to"
     );
     info!(job = name, "handing over the last replicas of a job before stopping");
-    let Err(cause) = hand_over(server, job, deadline).await else { return Ok(()) };
+    let Err(cause) = hand_over(server, job, deadline).await else { return Ok(None) };
     if !server.process.config.common.supervised {
         return Err(cause.context(loss));
     }
-    // A supervisor stops a whole local cluster, whose unsaved models are meant to end with it.
-    warn!("{loss}");
+    // A supervisor stops a whole local cluster, whose other jobs must still be saved.
     freeze(server, job);
-    Ok(())
+    Ok(Some(loss))
 }
 
 /// Makes the job's replicas on this server defer all pushes.

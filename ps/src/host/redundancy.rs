@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use downpour_core::cluster::view::Admission;
 use downpour_core::routing::ShardRoute;
+use downpour_node::process::Exit;
+use downpour_proto::status::EXIT_DISCARDED;
 use futures::future::join_all;
 use tokio::time::{Instant, timeout};
 
@@ -58,17 +60,24 @@ pub(crate) fn check(server: &ServerState) -> Result<(), String> {
 /// A job was neither saved nor handed over within `save_timeout_ms`.
 pub(crate) async fn save_last_replicas(server: &Arc<ServerState>) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_millis(server.process.config.save_timeout_ms);
+    let mut losses = Vec::new();
     // Other servers may fail during a save, which puts further jobs at risk.
     loop {
         let shards = shards_at_risk(server, &survivors(server).await);
         let jobs = BTreeSet::from_iter(shards.into_iter().map(|key| key.job));
         if jobs.is_empty() {
-            stop_all_replicas(server).await;
-            return Ok(());
+            break;
         }
         let saved = join_all(jobs.into_iter().map(|job| save(server, job, deadline))).await;
-        saved.into_iter().collect::<anyhow::Result<()>>()?;
+        for loss in saved {
+            losses.extend(loss?);
+        }
     }
+    stop_all_replicas(server).await;
+    if losses.is_empty() {
+        return Ok(());
+    }
+    Err(Exit { status: EXIT_DISCARDED, message: losses.join("; ") }.into())
 }
 
 /// Reports the replicas that needed no save as stopped too.

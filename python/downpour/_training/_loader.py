@@ -324,7 +324,7 @@ class Loader:
         self._progressive: StreamScorer | None = None
         self._end: _native.LoopEnd | None = None
         self._look_ahead: int | None = None
-        #: Whether the job has gone on to other data, so that this one was not opened.
+        #: Whether the job has gone on to other data, so that this one may be gone.
         self.is_left_behind = False
         self.schema = schema
         self.best: BestScore | None = None
@@ -478,7 +478,8 @@ class Loader:
         else:
             order = self.options.train_options
             seed = order.seed if order.shuffle else None
-            if self.train and (skipped := _native.Loop.skipping(job, source.paths, seed)):
+            schema = self.schema.native
+            if self.train and (skipped := _native.Loop.skipping(job, source.paths, schema, seed)):
                 self.is_left_behind = True
                 return skipped
             paths = _native.Paths(source.paths, self._versions)
@@ -486,7 +487,8 @@ class Loader:
                 paths = self._worker.validation_data.setdefault(source.paths, paths)
             job.open_paths(paths, self.schema.native)
         self.schema = Schema(self.schema.native.with_list_lengths(paths))
-        loop = _native.Loop(job, paths, self.schema.native, asdict(options), self._look_ahead)
+        pending = (self._look_ahead, self._worker.require_model().step.awaits_push)
+        loop = _native.Loop(job, paths, self.schema.native, asdict(options), *pending)
         self._versions = paths.versions()
         self._paths = paths
         return loop

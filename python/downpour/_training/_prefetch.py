@@ -146,7 +146,9 @@ class Prefetched(Generic[OwnBatch]):
         step = model.step
         ahead = self.unfinished.start(self.batches)
         tables = list(model.tables)
-        loop = step.start_loop(lambda job: _native.Loop.fed(job, tables, self.depth), trains=True)
+        loop = step.start_loop(
+            lambda job: _native.Loop.fed(job, tables, self.depth, step.awaits_push), trains=True
+        )
         depth = self.depth or 1
         announced = 0
         number = None

@@ -154,6 +154,14 @@ class Step:
         return any(rows.has_gradient for rows in self._tables.values())
 
     @property
+    def awaits_push(self) -> bool:
+        """Whether backward passes have left gradients since the last push."""
+        # Dense gradients outlast a push, so they tell less than those of rows.
+        if any(rows.parameter.requires_grad for rows in self._tables.values()):
+            return self.has_gradients
+        return self.is_open and any(own.any() for own in self._dense_gradients().values())
+
+    @property
     def has_pushed(self) -> bool:
         return self.pushes > 0
 

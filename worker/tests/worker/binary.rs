@@ -375,7 +375,14 @@ fn errors_name_the_flag_file_and_column() {
     assert!(rejected.status.code() == Some(usage) && text.contains("replicas"), "{text}");
     let changed = cluster.worker(&format!("{differs} --set train.seed=2 sparse.lr=0.9"));
     let text = String::from_utf8_lossy(&changed.stderr);
-    assert!(text.contains("already trained") && text.contains("lr 0.05 → 0.9"), "{text}");
+    assert_eq!(changed.status.code(), Some(1), "{text}");
+    assert!(text.contains("already finished this data") && text.contains("lr 0.9"), "{text}");
+    let same = cluster.worker(&format!("{differs} --set train.seed=2"));
+    let text = String::from_utf8_lossy(&same.stderr);
+    assert!(same.status.success() && text.contains("already trained"), "{text}");
+    let longer = cluster.worker(&format!("{differs} --epochs 2 --set train.seed=2 sparse.lr=0.9"));
+    let text = String::from_utf8_lossy(&longer.stderr);
+    assert!(longer.status.success() && text.contains("lr 0.05 → 0.9"), "{text}");
 }
 
 #[test]

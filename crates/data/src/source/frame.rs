@@ -40,7 +40,9 @@ impl Frame {
     }
 }
 
-pub(crate) fn is_frame(path: &str) -> bool {
+/// Returns true for the path of a [`Frame`].
+#[must_use]
+pub fn is_frame(path: &str) -> bool {
     path.starts_with(PREFIX) && path.ends_with('>')
 }
 

@@ -3,7 +3,7 @@
 //! The Delta kernel reads the first version and each new schema or protocol. Other commits are read
 //! directly, because the kernel would list the log for each of them.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ use serde_json::Value;
 
 use super::pieces::{FileReader, Packer, Piece, SAMPLE_FILES};
 use super::{BUCKET_POLL, Blocks, Cut, CutLimits, Start, Stream, StreamOptions};
-use super::{from_text, lost, to_text};
+use super::{from_text, lost, name_below, to_text};
 use crate::source::delta::{LiveFile, Table};
 use crate::source::discover::Found;
 use crate::source::lines::Lines;
@@ -406,6 +406,27 @@ impl Stream for DeltaStream {
             cursor = Cursor { version: version + 1, snapshot: false, file: 0, ..cursor };
         }
         Ok(packer.finish(to_text(&cursor), later_bytes))
+    }
+
+    fn passed(&self, cursor: &str, files: &Files) -> Result<Vec<bool>> {
+        let Cursor { table_id, version, snapshot, file, rest } = from_text(&self.path, cursor)?;
+        let mut log = self.log.lock();
+        let log = self.refresh(&mut log, version + u64::from(snapshot))?;
+        let earlier = version.checked_sub(1).filter(|_| !snapshot);
+        let earlier = earlier.map(|version| (version, true, usize::MAX));
+        let begun = (version, snapshot, file + usize::from(rest.is_some()));
+        let mut names = HashSet::new();
+        for (version, snapshot, count) in earlier.into_iter().chain([begun]) {
+            // A replaced table has other files, and a cleaned log no longer lists them.
+            if count > 0 && log.table_id == table_id && self.find_commit(version)?.is_some() {
+                let addition = self.addition(log, version, snapshot)?;
+                let passed = addition.files.iter().take(count);
+                names.extend(passed.filter_map(|file| name_below(&self.root, &file.object.path)));
+            }
+        }
+        let is_passed =
+            |path| name_below(&self.root, path).is_some_and(|name| names.contains(&name));
+        Ok(files.files().map(is_passed).collect())
     }
 
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks> {

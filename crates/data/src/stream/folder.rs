@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::pieces::{FileReader, Packer, Piece, SAMPLE_FILES};
 use super::sketch::{self, FileId, Origin, Sketch};
 use super::{BUCKET_POLL, Blocks, Cut, CutLimits, Start, Stream, StreamOptions};
-use super::{from_text, lost, to_text, unix_ms};
+use super::{from_text, lost, name_below, to_text, unix_ms};
 use crate::Files;
 use crate::source::discover::{Finder, Found};
 use crate::source::format::FileName;
@@ -87,6 +87,16 @@ impl Cursor {
         let each = Sketch::BYTES + size_of::<u32>();
         (files + self.sketches.len() * each).saturating_sub(CURSOR_BYTES_MAX).div_ceil(each)
     }
+}
+
+fn hash(text: &str) -> [u8; 8] {
+    mix64(fnv1a(FNV_OFFSET, text.as_bytes())).to_le_bytes()
+}
+
+/// Returns the ID of the file with this path in the folder.
+fn id_of(name: &str) -> FileId {
+    let [id @ .., _, _] = hash(FileName::new(name).plain);
+    id
 }
 
 struct File {
@@ -217,9 +227,8 @@ impl FolderStream {
             if *size == 0 || is_copy || is_uncommitted {
                 continue;
             }
-            let hash = |text: &str| mix64(fnv1a(FNV_OFFSET, text.as_bytes())).to_le_bytes();
             let modified_ms = modified.map_or(0, unix_ms);
-            let [id @ .., _, _] = hash(FileName::new(self.name_of(&found)).plain);
+            let id = id_of(self.name_of(&found));
             let size = mix64(*size).to_le_bytes();
             let version = hash(&e_tag.clone().unwrap_or_else(|| modified_ms.to_string()));
             let stamp = [size[0], size[1], version[0], version[1]];
@@ -457,6 +466,13 @@ impl Stream for FolderStream {
         }
         self.make_room(&mut cursor, &present)?;
         Ok(cursor.text())
+    }
+
+    fn passed(&self, cursor: &str, files: &Files) -> Result<Vec<bool>> {
+        let Cursor { done, rest, .. } = Cursor::parse(&self.path, cursor)?;
+        let begun = rest.map(|rest| rest.file);
+        let is_passed = |name: String| done.contains_key(&id_of(&name)) || Some(name) == begun;
+        Ok(files.files().map(|path| name_below(&self.root, path).is_some_and(is_passed)).collect())
     }
 
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks> {

@@ -35,6 +35,10 @@ impl<S: Stream> Stream for OutageGuard<S> {
         self.buckets.detect_outage(&self.name(), || self.stream.jump(cursor, target))
     }
 
+    fn passed(&self, cursor: &str, files: &Files) -> Result<Vec<bool>> {
+        self.buckets.detect_outage(&self.name(), || self.stream.passed(cursor, files))
+    }
+
     fn read(&self, task: &str, schema: &Schema, block_rows: usize) -> Result<Blocks> {
         let name = self.name();
         let buckets = self.buckets.clone();

@@ -23,6 +23,8 @@ pub(crate) struct BatchPlace {
     pub(crate) step: TaskStep,
     /// The numbers of the shards that have applied the batch to any variable.
     pub(crate) applied_on: Vec<usize>,
+    /// Those of them that have applied it to all variables.
+    pub(crate) complete_on: Vec<usize>,
     /// Whether all shards have applied it to all variables.
     pub(crate) is_applied: bool,
 }

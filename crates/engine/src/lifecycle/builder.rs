@@ -248,6 +248,7 @@ impl JobBuilder {
                 connection: connection.clone(),
                 options: self.checkpoints,
                 may_warn: Arc::new((self.worker == 0).into()),
+                outage: Arc::default(),
             },
             connection,
             warm_starter,

@@ -11,8 +11,10 @@ use downpour_client::{
 use downpour_core::id::JobId;
 use downpour_core::setting::Setting;
 use downpour_proto::v1;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use super::outage::CheckpointOutage;
 use super::{best, temporary};
 use crate::connection::{Connection, are_loopback, status};
 use crate::spec::Every;
@@ -85,6 +87,7 @@ pub struct Checkpointer {
     pub(super) options: Option<Checkpoints>,
     /// Whether this worker has yet to warn if the job has no location. Only the chief does.
     pub(super) may_warn: Arc<AtomicBool>,
+    pub(super) outage: Arc<Mutex<CheckpointOutage>>,
 }
 
 impl Checkpointer {

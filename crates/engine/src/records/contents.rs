@@ -32,7 +32,7 @@ impl DataRecord {
         }
     }
 
-    /// Records the contents of `paths` for a loop that is about to train them.
+    /// Records the files of `paths` and their contents for a loop that is about to train them.
     ///
     /// # Errors
     /// Fails if the job has trained `plan` with other contents, unless the loop `starts_anew`.
@@ -42,6 +42,9 @@ impl DataRecord {
         plan: RunKey,
         starts_anew: impl FnOnce() -> Result<bool>,
     ) -> Result<()> {
+        if let Some(files) = paths.opened().filter(|_| !paths.is_stream()) {
+            self.record_files(plan, &files)?;
+        }
         let Some(contents) = contents_of(paths) else { return Ok(()) };
         let mut entries = self.trained_contents()?;
         let digest = match compare(&entries, plan, &contents)? {

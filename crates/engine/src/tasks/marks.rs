@@ -28,17 +28,20 @@ pub(crate) struct KnownMarks {
 pub(crate) struct TaskMarks {
     /// The rows at which a batch must end.
     pub(crate) ends: BTreeSet<u64>,
-    /// The rows that all shards have applied to all variables.
-    everywhere: Option<u64>,
+    /// The rows that each shard has applied to all variables.
+    whole: Vec<Option<u64>>,
     /// The rows that each shard has applied to any variable.
     by_shard: Vec<Option<u64>>,
 }
 
 impl TaskMarks {
     pub(crate) fn place_of(&self, step: TaskStep) -> BatchPlace {
-        let shards = 0..self.by_shard.len();
-        let applied_on = Vec::from_iter(shards.filter(|&at| self.by_shard[at] >= Some(step.rows)));
-        BatchPlace { step, is_applied: self.everywhere >= Some(step.rows), applied_on }
+        let shards_with = |marks: &[Option<u64>]| {
+            Vec::from_iter((0..marks.len()).filter(|&at| marks[at] >= Some(step.rows)))
+        };
+        let (applied_on, complete_on) = (shards_with(&self.by_shard), shards_with(&self.whole));
+        let is_applied = !complete_on.is_empty() && complete_on.len() == self.whole.len();
+        BatchPlace { step, applied_on, complete_on, is_applied }
     }
 }
 
@@ -70,12 +73,12 @@ impl KnownMarks {
             self.run = Some(run);
         }
         let whole = self.by_shard.iter().map(|marks| marks.applied_rows(run, number));
-        let everywhere = whole.clone().min().flatten();
+        let whole = Vec::from_iter(whole);
         let by_shard = self.by_shard.iter().map(|marks| marks.asynchronous_rows(run, number));
         let by_shard = Vec::from_iter(by_shard);
-        let ends = whole.chain(by_shard.iter().copied()).flatten();
+        let ends = whole.iter().chain(&by_shard).copied().flatten();
         let ends = ends.filter(|&rows| rows < u64::MAX).collect();
-        Ok(TaskMarks { ends, everywhere, by_shard })
+        Ok(TaskMarks { ends, whole, by_shard })
     }
 }
 
@@ -104,6 +107,14 @@ pub(super) async fn with_begun_tasks(
     let runs = marks.iter().filter_map(|marks| marks.of_run(known.run));
     let has_begun = runs.flat_map(RunMarks::tasks).any(|task| task >= first_task);
     Ok(if has_begun { Plan { epochs: plan.epochs, ..existing } } else { plan })
+}
+
+/// Returns true if a shard has applied a step of `run`. The queue knows only of whole tasks.
+pub(crate) fn has_steps(connection: &Connection, run: u64) -> Result<bool> {
+    let session = connection.session();
+    let marks = Box::pin(read(session, run, session.state().view.version));
+    let marks = connection.cluster().block_on_interruptible(marks)?;
+    Ok(marks.iter().any(|marks| marks.of_run(run).is_some()))
 }
 
 async fn read(session: &Session, run: u64, view_version: u64) -> Result<Vec<Marks>> {

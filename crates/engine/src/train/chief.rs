@@ -171,7 +171,7 @@ fn find_chief(job: &Job, transition: &Transition<'_>) -> Result<Whereabouts> {
         return Ok(found);
     }
     // If the job has moved on without the chief, that only runs a longer program.
-    let status = status_with(job, v1::RunQuery { run: Some(chief.run), name: None })?;
+    let status = status_with(job, v1::RunQuery { run: Some(chief.run), ..Default::default() })?;
     Ok(if status.run.is_some_and(|run| run.is_current) { found } else { Whereabouts::Elsewhere })
 }
 

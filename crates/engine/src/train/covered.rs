@@ -42,15 +42,6 @@ impl Covered {
     }
 }
 
-/// Returns how many of a push's batches some shard applies for the second time, because it lacks
-/// another of them.
-pub(super) fn repeated_batches(batches: &[Option<BatchPlace>]) -> usize {
-    let has_all = |shard: &usize| {
-        batches.iter().all(|batch| batch.as_ref().is_some_and(|own| own.applied_on.contains(shard)))
-    };
-    batches.iter().flatten().filter(|batch| !batch.applied_on.iter().all(has_all)).count()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -59,24 +50,15 @@ mod tests {
         TaskStep { run: 1, task, rows, floor: 0 }
     }
 
-    fn place(step: TaskStep, applied_on: &[usize]) -> BatchPlace {
-        BatchPlace { step, applied_on: applied_on.to_vec(), is_applied: false }
+    fn place(step: TaskStep) -> BatchPlace {
+        BatchPlace { step, ..BatchPlace::default() }
     }
 
     #[test]
     fn push_names_one_range_for_each_task() {
-        let mut batches = [step(4, 10), step(4, 20), step(2, 10)].map(|own| Some(place(own, &[])));
+        let mut batches = [step(4, 10), step(4, 20), step(2, 10)].map(|own| Some(place(own)));
         assert_eq!(Covered::new(&batches).steps, [step(4, 20), step(2, 10)]);
         batches[1] = None;
         assert!(Covered::new(&batches).steps.is_empty());
-    }
-
-    #[test]
-    fn only_another_grouping_repeats_a_partial_push() {
-        let applied_on = [&[0][..], &[0], &[]];
-        let batches = applied_on.map(|shards| Some(place(step(1, 10), shards)));
-        assert_eq!(repeated_batches(&batches[..2]), 0);
-        assert_eq!(repeated_batches(&batches[1..]), 1);
-        assert_eq!(repeated_batches(&batches), 2);
     }
 }

@@ -124,7 +124,7 @@ impl EvaluateBuilder {
     /// Fails if the coordinators are unreachable.
     pub fn after(mut self, passes: &Passes) -> Result<Self> {
         let job = &self.steps.job;
-        let Ok((_, dataset)) = &self.steps.opened else { return Ok(self) };
+        let Ok((layout, dataset)) = &self.steps.opened else { return Ok(self) };
         if self.steps.stream().is_some() || job.stopping() || !job.connection().is_worker() {
             return Ok(self);
         }
@@ -132,7 +132,11 @@ impl EvaluateBuilder {
         let mut seeds = vec![Some(TrainBuilder::READ_DEFAULT.seed), None];
         seeds.extend(job.data_record().seeds_of(&data)?.into_iter().map(Some));
         let plans = seeds.into_iter().map(|seed| RunKey::first(&order_id(&data, seed)));
-        let warning = if passes.is_behind(job, &Vec::from_iter(plans))? {
+        let files = self.steps.source.paths().and_then(|paths| paths.opened());
+        let is_streamed = |files| passes.is_behind_in_stream(job, &files, &layout.schema);
+        let warning = if passes.is_behind(job, &Vec::from_iter(plans))?
+            || files.map_or(Ok(false), is_streamed)?
+        {
             // A validation needs its score, and only compares it with others of the same data.
             self.withheld = (!job.loops().is_validator()).then_some(TRAINED);
             format!(

@@ -156,6 +156,7 @@ impl TrainBuilder {
         }
         // A worker that joins later must not find the inherited tasks beside the source's lists.
         record.record_lists(&opened.id(), &layout.schema)?;
+        record.record_stream(&stream, &opened)?;
         record.record_following(stream.options.follow)?;
         if is_warm_started {
             tasks.settle(self.job.connection(), None, start)?;
@@ -241,6 +242,35 @@ impl TrainBuilder {
             Ok(plan.is_none_or(|plan| plan.run_key(1) != own) || is_untouched || adds_epochs)
         };
         self.job.data_record().record_contents(&paths, own, starts_anew)
+    }
+
+    /// For a program's only loop: refuses data that the job has finished with other optimizers,
+    /// because the old model would pass for one of the new settings. Call it after
+    /// [`TrainBuilder::options`].
+    ///
+    /// # Errors
+    /// Fails in that case, or if the coordinators are unreachable. The job is then unchanged.
+    pub fn require_trained_settings(self) -> Result<Self> {
+        let change = self.job.optimizers().changed_definition();
+        let Some(change) = change.filter(|_| self.stream().is_none() && !self.job.stopping())
+        else {
+            return Ok(self);
+        };
+        let own = RunKey::first(&self.plan_id()?);
+        let queue = self.job.status()?.task_queue.unwrap_or_default();
+        let plan = queue.plan.and_then(|plan| Plan::try_from(plan).ok());
+        let is_stopped = queue.validation.is_some_and(|validation| validation.stopped);
+        let is_done = is_stopped || queue.epoch >= self.read_options.epochs;
+        if !is_done || plan.is_none_or(|plan| plan.run_key(1) != own) {
+            return Ok(self);
+        }
+        Err(Error::usage(format!(
+            "job {:?} has already finished this data, so nothing would be trained with the new \
+             settings: {change}. To start over with them, use {}; to train further, ask for more \
+             epochs or use other data; to keep the model, use the earlier settings",
+            self.job.connection().job_name(),
+            Setting::Fresh
+        )))
     }
 
     /// Joins the job's task queue.

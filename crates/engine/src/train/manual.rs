@@ -44,6 +44,8 @@ pub struct ManualLoop {
     pub(super) epoch: f32,
     /// True until the first push.
     adopt_job_clock: bool,
+    /// False for the steps of a loader, which has its own check.
+    checks_saves: bool,
     dense: DenseCache,
     /// The state of the shards at the time of the last pull.
     pulled: Arc<PullPosition>,
@@ -91,7 +93,11 @@ impl Job {
         let takes_slots = self.asynchrony().lock().takes_slots();
         let ramp = async { takes_slots.then(|| Ramp::new(self.session(), 1)) };
         let ramp = self.cluster().block_on(ramp)?;
-        Ok(ManualLoop { ramp, ..ManualLoop::new(self, metrics, on_nonfinite, clock)? })
+        Ok(ManualLoop {
+            ramp,
+            checks_saves: true,
+            ..ManualLoop::new(self, metrics, on_nonfinite, clock)?
+        })
     }
 }
 
@@ -115,6 +121,7 @@ impl ManualLoop {
             clock,
             epoch: 0.0,
             adopt_job_clock: true,
+            checks_saves: false,
             dense: job.session().dense_cache(&dense)?,
             pulled: Arc::default(),
             span: None,
@@ -130,6 +137,9 @@ impl ManualLoop {
     /// Fails if the pull fails or the session has ended.
     pub fn pull(&mut self, tables: &[(&TableHandle, &[u64])]) -> Result<Vec<Vec<f32>>> {
         let is_first = self.span.is_none();
+        if is_first && self.checks_saves {
+            self.job.checkpointer().check_periodic()?;
+        }
         // The caller has presumably read its batch since the previous step.
         let sample = || traces::step(&self.context.session, self.returned..SystemTime::now());
         let traceparent = self.span.get_or_insert_with(sample).traceparent();

@@ -8,6 +8,8 @@ use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::hash::salt;
 use downpour_core::id::SessionId;
 use downpour_core::protocol::task_queue::{RunKey, Visit, order_id};
+use downpour_data::Files;
+use downpour_features::Schema;
 use downpour_model::properties::{INHERITED_RUNS, TRAINING_DATA};
 use downpour_model::training_data::InheritedRuns;
 use downpour_proto::v1;
@@ -16,8 +18,9 @@ use serde::{Deserialize, Serialize};
 use super::chief::{Place, Precedence, Transition};
 use super::{Steps, TrainBuilder, Validation};
 use crate::job::Job;
-use crate::records::data_id;
+use crate::records::{data_id, has_streamed};
 use crate::spec::Paths;
+use crate::tasks::has_steps;
 use crate::{Error, Result};
 
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -100,7 +103,7 @@ impl Pass {
 
     /// Returns the job's status, which says what has become of this loop's run.
     fn status(&self, job: &Job) -> Result<v1::JobStatus> {
-        status_with(job, v1::RunQuery { run: Some(self.id().0), name: None })
+        status_with(job, v1::RunQuery { run: Some(self.id().0), ..Default::default() })
     }
 
     /// Like [`Pass::status`], but first waits for a checkpoint that another run would outpace.
@@ -170,18 +173,24 @@ impl Passes {
         *self = Passes { precedence: std::mem::take(&mut self.precedence), ..saved };
     }
 
-    /// Skips a loop without opening its data, if the model has trained `paths` and is now in the
-    /// middle of other data, or has gone on to a stream while they were deleted. Returns true if it
-    /// did.
+    /// Skips a loop if the model has trained `paths` and is now in the middle of other data, or has
+    /// gone on to a stream while they were deleted. Returns true if it did.
     ///
     /// # Errors
-    /// Fails if the coordinators are unreachable.
-    pub fn skip(&mut self, job: &Job, paths: &[String], shuffle_seed: Option<u64>) -> Result<bool> {
+    /// Fails if the coordinators are unreachable, or if that would skip rewritten data.
+    pub fn skip(
+        &mut self,
+        job: &Job,
+        paths: &[String],
+        schema: &Schema,
+        shuffle_seed: Option<u64>,
+    ) -> Result<bool> {
         let name = plan_name(paths, shuffle_seed);
         self.trained = None;
         // A restart asks this for each dataset of a long history, so one request should do.
         let guess = self.inherited.1.plan(name);
-        let query = v1::RunQuery { run: guess.map(|plan| plan.0), name: Some(name) };
+        let query =
+            v1::RunQuery { run: guess.map(|plan| plan.0), name: Some(name), cursors: false };
         let status = status_with(job, query)?;
         let inherited = self.inherited(job, &status)?;
         // Between two runs, the paths may have new files, which the next one must train. So must a
@@ -201,8 +210,30 @@ impl Passes {
         let status = if own.or(guess) == Some(next.id()) { status } else { next.status(job)? };
         next.is_inherited = self.is_inherited(&next, job, &status)?;
         self.trained = (next.is_inherited || is_left(&status)).then_some(next);
+        // Other data would take the place of a run that is within its first tasks, and end it.
+        let is_busy = match status.task_queue.as_ref().filter(|queue| !queue.is_finished()) {
+            Some(queue) if is_on_files && !is_busy && self.trained.is_some() => {
+                has_steps(job.connection(), queue.run)?
+            }
+            _ => is_busy,
+        };
         let skips = |_: &Pass| is_busy || (!is_on_files && paths.iter().all(|path| is_gone(path)));
         let Some(next) = self.trained.filter(skips) else { return Ok(false) };
+        let paths = Paths::new(paths);
+        // The job needs nothing more of this data, so it may be gone or out of reach.
+        let opened = is_busy.then(|| job.data_record().open_paths(&paths, schema).ok()).flatten();
+        if let Some(data) = opened.and_then(|()| data_id(&paths.opened()?).ok()) {
+            let found = self.next(RunKey::first(&order_id(&data, shuffle_seed)), None);
+            if found.plan == next.plan {
+                job.data_record().require_trained_contents(&paths, plan)?;
+            } else if found.status(job)?.run.is_some_and(|run| run.is_left || run.is_current) {
+                // The program itself writes each of its datasets to these paths.
+                self.trained = None;
+                return Ok(false);
+            } else {
+                job.data_record().require_unreplaced(&paths, plan, !is_on_files)?;
+            }
+        }
         self.record(next);
         Ok(true)
     }
@@ -347,10 +378,42 @@ impl Passes {
             return Ok(false);
         }
         let status = self.last.status(job)?;
+        Ok(is_left(&status) || self.has_read_on(&status))
+    }
+
+    /// Returns true if the job has read on in the stream of a [`Pass::status`] of the last loop.
+    fn has_read_on(&self, status: &v1::JobStatus) -> bool {
         let is_current = status.run.is_some_and(|run| run.is_current);
         let samples = status.task_queue.as_ref().map_or(0, |queue| queue.samples);
-        let has_read_on = is_current && self.stream_samples.is_some_and(|known| samples > known);
-        Ok(is_left(&status) || has_read_on)
+        is_current && self.stream_samples.is_some_and(|known| samples > known)
+    }
+
+    /// Returns true if the job has begun any of `files` in a stream, and this program has not
+    /// turned to that stream, or has not come as far in it.
+    pub(super) fn is_behind_in_stream(
+        &self,
+        job: &Job,
+        files: &Files,
+        schema: &Schema,
+    ) -> Result<bool> {
+        let streams = job.data_record().streams_with(files)?;
+        if streams.is_empty() {
+            return Ok(false);
+        }
+        let query = v1::RunQuery { run: Some(self.last.id().0), name: None, cursors: true };
+        let status = status_with(job, query)?;
+        for stream in streams {
+            let RunKey(plan) = RunKey::first(&stream.id);
+            let is_behind = !self.visits.contains_key(&plan)
+                || (plan == self.last.plan && self.has_read_on(&status));
+            if let Some(cursor) = status.cursors.get(&stream.id).filter(|_| is_behind)
+                && !cursor.is_empty()
+                && has_streamed(&stream, cursor, files, schema)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns true if the job has begun one of `plans`, and this program has turned to none.
@@ -359,7 +422,8 @@ impl Passes {
             return Ok(false);
         }
         for plan in plans {
-            let status = status_with(job, v1::RunQuery { run: Some(plan.0), name: None })?;
+            let status =
+                status_with(job, v1::RunQuery { run: Some(plan.0), ..Default::default() })?;
             if status.run.is_some_and(|run| run.is_current || run.is_left) {
                 return Ok(true);
             }

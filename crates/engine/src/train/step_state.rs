@@ -4,7 +4,7 @@
 //! [`StepState::lookup`] serves the model while it computes, and [`StepState::push`] returns the
 //! gradients. [`Backlog`] decides which batches they belong to.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -13,15 +13,16 @@ use downpour_core::hash::{mix64, salt};
 use downpour_core::id::VariableId;
 use downpour_core::protocol::progress::JobProgress;
 use downpour_core::protocol::roster::Presence;
+use downpour_core::protocol::task_queue::RunKey;
 
 use super::backlog::{Backlog, Fingerprints, Undeclared};
-use super::covered::{Covered, repeated_batches};
 use super::metrics_log::MetricsLogger;
 use super::parameters::{BatchRows, Parameters, PulledValues};
 use super::rounds::{Member, divisor};
+use super::unpushed::Unpushed;
 use super::wakeup::Wakeup;
-use super::{DeferredPush, Event, ManualLoop, OnNonFinite, Sharing, Step, Steps};
-use crate::batch::{BatchPlace, PADDING_KEY, RowCache, Selection, TableGradient};
+use super::{DeferredPush, Event, ManualLoop, OnNonFinite, Sharing, Step, Steps, TrainBuilder};
+use crate::batch::{PADDING_KEY, RowCache, Selection, TableGradient};
 use crate::job::Job;
 use crate::spec::TableHandle;
 use crate::tasks::Tasks;
@@ -67,7 +68,7 @@ pub struct Found {
 
 /// The batches that a push covers.
 struct StepBatches {
-    covered: Covered,
+    batches: Unpushed,
     samples: u64,
     /// The number of later batches that wait for another push.
     held: usize,
@@ -79,7 +80,7 @@ impl StepBatches {
             step.samples = self.samples;
         }
         step.held = self.held;
-        step.covered = self.covered;
+        step.covered = self.batches.covered();
         step.covered_samples = self.samples;
         step
     }
@@ -165,9 +166,8 @@ pub struct StepState {
     /// The loader's current step, until it is pushed.
     step: Option<Step>,
     backlog: Backlog,
-    /// The places and sizes of the batches that the program has got and no push has covered, oldest
-    /// first.
-    places: VecDeque<(Option<BatchPlace>, u64)>,
+    /// The batches that the program has got and no push has covered.
+    places: Unpushed,
     /// The tasks of the latest training loader, until its untrained batches are returned.
     tasks: Option<Arc<Tasks>>,
     /// The loop for steps outside a loader, once there has been one.
@@ -188,7 +188,7 @@ impl StepState {
             on_nonfinite,
             step: None,
             backlog: Backlog::default(),
-            places: VecDeque::new(),
+            places: Unpushed::default(),
             tasks: None,
             manual: None,
             job,
@@ -206,6 +206,32 @@ impl StepState {
         if !self.backlog.carries_over() {
             self.skip_held();
         }
+    }
+
+    /// Refuses a loop on other data while the program has yet to push the last batches of the
+    /// previous one. They could no longer return to the job. `next` is `None` for a loop on the
+    /// program's own batches.
+    ///
+    /// # Errors
+    /// Fails if the program holds such batches, and has fetched them ahead or `has_gradients`.
+    pub fn require_last_step(
+        &self,
+        next: Option<&TrainBuilder>,
+        has_gradients: bool,
+    ) -> Result<()> {
+        let is_due = self.backlog.owes_steps() || (has_gradients && self.backlog.holds_batches());
+        let Some(tasks) = self.tasks.as_ref().filter(|_| is_due) else { return Ok(()) };
+        let plan = next.map(TrainBuilder::plan_id).transpose()?;
+        // Data that cannot be opened has no ID, and an error of its own.
+        if plan.is_some_and(|id| id.is_empty() || RunKey::first(&id) == tasks.plan().run_key(1)) {
+            return Ok(());
+        }
+        Err(Error::usage(
+            "the last batches of the previous data have had no step, so a fault would lose them \
+             once the job has gone on to other data; before the next loop, train any that were \
+             fetched ahead and call optimizer.step(), or call optimizer.zero_grad() to skip \
+             accumulated ones",
+        ))
     }
 
     /// Marks the start of a training loader. Until it ends, each push needs one of its steps.
@@ -243,12 +269,13 @@ impl StepState {
         if let Some(tasks) = self.tasks.as_ref().filter(|_| self.backlog.has_trained()) {
             tasks.check_accumulation()?;
         }
+        self.keep_keys();
         self.step = None;
         steps.wakeup = if self.tasks.is_some() { Wakeup::Armed } else { Wakeup::Off };
         match next_unapplied(steps)? {
             Some(Event::Step(mut step)) => {
                 self.backlog.deliver();
-                self.places.push_back((step.place.clone(), step.samples));
+                self.places.add(&step);
                 let parameters = self.load(&mut step);
                 let checks_lookups = self.backlog.checks_lookups();
                 let is_next = self.backlog.is_latest_next();
@@ -274,6 +301,14 @@ impl StepState {
                 }
                 Ok(Received::End)
             }
+        }
+    }
+
+    /// Keeps the keys of the current step's batch, which shares its push with others.
+    fn keep_keys(&mut self) {
+        let is_in_task = |step: &&Step| step.place.is_some() && self.backlog.is_latest_delivered();
+        if let Some(step) = self.step.as_ref().filter(is_in_task) {
+            self.places.keep_keys(step);
         }
     }
 
@@ -368,7 +403,7 @@ impl StepState {
     pub fn withhold_batch(&mut self) {
         if self.step.is_some() && self.backlog.is_latest_delivered() {
             self.backlog.withhold();
-            self.places.pop_back();
+            self.places.remove_latest();
         }
     }
 
@@ -741,21 +776,26 @@ impl StepState {
         computation: &Computation,
         samples: u64,
         loss: Option<f64>,
-        tables: Vec<TableGradient>,
+        mut tables: Vec<TableGradient>,
         dense: Vec<(usize, Vec<f32>)>,
     ) -> Result<Option<DenseValues>> {
-        let dense =
+        let mut dense =
             Vec::from_iter(dense.into_iter().map(|(at, gradient)| (self.dense[at], gradient)));
         let table_ids = tables.iter().map(|gradient| gradient.table.id());
         let trained = table_ids.chain(dense.iter().map(|(id, _)| *id));
         let batches = self.end_step(computation, samples, trained)?;
+        batches.batches.leave_out_applied(
+            &self.job.session().state().view,
+            &mut tables,
+            &mut dense,
+        );
         if let Some(step) = self.step.take() {
             return batches.assign_to(step).push(loss, tables, dense).map(|()| None);
         }
-        let StepBatches { covered, samples, held } = batches;
+        let StepBatches { batches, samples, held } = batches;
         let ids = self.dense.clone();
         let manual = self.manual()?;
-        manual.push_covering(covered, samples, loss, tables, dense)?;
+        manual.push_covering(batches.covered(), samples, loss, tables, dense)?;
         let weights = ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect();
         if let Some(tasks) = &self.tasks {
             tasks.cover_unpushed(self.job.connection(), held);
@@ -768,7 +808,7 @@ impl StepState {
     ///
     /// Returns `None`, and changes nothing, without a loader's step. It also does so in a job with
     /// momentum, which one missed step can make diverge, and for a batch that has failed before,
-    /// whose next failure must not count for the following batch.
+    /// whose next failure must not count for the following batch, or that some shards have applied.
     ///
     /// # Errors
     /// Fails if the program fetches ahead without having declared it.
@@ -782,7 +822,7 @@ impl StepState {
             let context = step.context();
             context.has_momentum() || context.trials.lock().holds_suspects()
         };
-        if self.step.as_ref().is_none_or(must_wait) {
+        if self.step.as_ref().is_none_or(must_wait) || self.places.is_partly_applied() {
             return Ok(None);
         }
         let batches = self.end_step(computation, samples, trained)?;
@@ -805,13 +845,17 @@ impl StepState {
         }
         self.observe(computation);
         self.check_backup_workers()?;
+        if self.places.len() > 1 {
+            self.keep_keys();
+        }
         let coverage = self.backlog.push().inspect_err(|_| self.return_untrained())?;
-        let (covered, known_samples) = self.take_covered();
+        let batches = self.take_covered();
+        let known_samples = batches.samples();
         // Only the program knows the size of its own batches.
         let samples = if known_samples > 0 { known_samples } else { samples };
         // A gradient shows that its variable is trained, even if another worker leaves it frozen.
         self.job.optimizers().declare_frozen(trained.map(|id| (id, false)))?;
-        Ok(StepBatches { covered, samples, held: coverage.held })
+        Ok(StepBatches { batches, samples, held: coverage.held })
     }
 
     /// Only the latest batch of a step that misses its round is trained again.
@@ -828,23 +872,13 @@ impl StepState {
         ))
     }
 
-    /// Names the batches that the backlog has just counted as pushed, and returns their samples.
-    fn take_covered(&mut self) -> (Covered, u64) {
+    /// Returns the batches that the backlog has just counted as pushed.
+    fn take_covered(&mut self) -> Unpushed {
         if self.backlog.is_idle() {
             // They have returned to the job, and the gradients may be those of any other data.
             self.places.clear();
         }
-        let count = self.places.len().saturating_sub(self.backlog.delivered());
-        let (places, sizes): (Vec<_>, Vec<u64>) = self.places.drain(..count).unzip();
-        let repeated = repeated_batches(&places);
-        if repeated > 0 {
-            tracing::warn!(
-                "some shards apply {repeated} of this step's {count} batches for the second time, \
-                 because a fault has left those on only these shards, and the step accumulates \
-                 them with other batches; no record is lost"
-            );
-        }
-        (Covered::new(&places), sizes.iter().sum())
+        self.places.take(self.backlog.delivered())
     }
 
     fn manual(&mut self) -> Result<&mut ManualLoop> {

@@ -259,6 +259,17 @@ impl Optimizers {
             .all(|&id| view.variable(id).map(Variable::declared) == state.wanted(id))
     }
 
+    /// Describes an optimizer of the job that this process has defined differently.
+    pub(crate) fn changed_definition(&self) -> Option<String> {
+        let job = self.connection.session().state();
+        let state = self.state.lock();
+        state.declared.keys().find_map(|&id| {
+            let (variable, new) = job.view.variable(id).zip(state.wanted(id))?;
+            let (name, old) = (&variable.spec.name, variable.declared());
+            (old != new).then(|| format!("the optimizer of {name} was {old}, and is {new}"))
+        })
+    }
+
     /// Returns the highest learning rate of a step, for the tables and for the dense variables.
     pub(crate) fn learning_rates(
         &self,

@@ -19,22 +19,31 @@ impl Variables {
     }
 
     /// Like [`Self::store_workers_state`], but in the background, because training must not depend
-    /// on the coordinators. It logs a failure, and does nothing while an earlier call is at work.
+    /// on the coordinators. It does nothing while an earlier call is at work.
     ///
     /// # Errors
-    /// Fails if no thread can be started.
+    /// Fails if no thread can be started, or if the earlier calls have been failing for too long.
     pub fn offer_workers_state(&self, content: Vec<u8>) -> Result<()> {
         let mut running = self.upload.lock();
         if running.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return Ok(());
         }
+        let mut outage = self.upload_outage.lock();
+        match running.take().and_then(|thread| thread.join().ok()) {
+            Some(Err(cause)) if outage.is_too_long()? => {
+                let what = "store the optimizer state of the dense weights";
+                return Err(outage.give_up(what, &cause.to_string()));
+            }
+            Some(Err(_)) => {}
+            Some(Ok(())) | None => outage.end(),
+        }
         let cluster = self.connection.cluster().clone();
         // A restore ends this session, so a late upload cannot replace the restored state.
         let session = self.connection.session().clone();
         let store = move || {
-            if let Err(error) = upload(&cluster, &session, content) {
+            upload(&cluster, &session, content).inspect_err(|error| {
                 tracing::warn!("cannot store the optimizer state of the dense weights: {error}");
-            }
+            })
         };
         let thread = std::thread::Builder::new().name("optimizer-state".into());
         *running = Some(thread.spawn(store).map_err(Error::Runtime)?);

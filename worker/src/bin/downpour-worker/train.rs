@@ -104,6 +104,7 @@ fn train_on(
         .job
         .train(train.clone(), setup.features())
         .options(&config.train)?
+        .require_trained_settings()?
         .label_use(LabelUse::SchemaLoss)
         .device(setup.device)
         .on_nonfinite(config.on_nonfinite);

@@ -47,9 +47,11 @@ fn change_rate() {
     let (variables, _) = state(&case, "change-rate");
     assert_eq!(variables[0]["optimizer"], "adam(lr 0.01)", "the operator's change stays");
 
-    let done = case.ok(&format!("{TRAIN} --train day1.csv --set sparse.lr=0.01"));
+    let done =
+        case.ok(&format!("{TRAIN} --train day1.csv --set sparse.lr=0.01 dense.optimizer=sgd"));
     assert_contains(&done.stderr, "already trained");
-    assert_contains(&done.stderr, "optimizer sgd → adam");
+    let longer = case.ok(&format!("{TRAIN} --train day1.csv --epochs 6 --set sparse.lr=0.01"));
+    assert_contains(&longer.stderr, "optimizer sgd → adam");
 }
 
 #[test]
