@@ -11,7 +11,7 @@ use downpour_data::{
 };
 use downpour_engine::batch::PADDING_KEY;
 use downpour_engine::{CancellationToken, CheckOptions, DataCheck, Source as _};
-use downpour_features::{Encoded, Salt, Spec};
+use downpour_features::{Encoded, Salt};
 use numpy::PyArrayMethods as _;
 use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
@@ -145,9 +145,10 @@ impl Schema {
         py: Python<'_>,
         paths: Vec<String>,
         labels: Option<Vec<String>>,
+        base: &Self,
     ) -> PyResult<(Self, Vec<String>)> {
+        let base = base.0.spec().clone();
         wait(py, move || {
-            let base = Spec::default();
             let files = open_all_columns(&paths, &base.file)?;
             let threads = std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN);
             let scan = Scan { threads, sample_rows: None };

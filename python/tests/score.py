@@ -340,6 +340,8 @@ def values(f):
     else:
         weights = column(f["weights"]) if "weights" in f else [None] * row_count
         bags = [pairs(v, w, f.get("separator")) for v, w in zip(column(f["column"]), weights)]
+    if f.get("newest_first"):
+        bags = [list(bag)[::-1] for bag in bags]
     kept = slice(-f["max_len"], None) if f.get("keep") == "last" else slice(f.get("max_len"))
     return [[(v, float(w)) for v, w in bag if v is not None][kept] for bag in bags]
 

@@ -44,9 +44,14 @@ def tags(rows, share=1.0):
 def test_a_pause_in_sound_data_is_trained_with_one_warning(job, folder, is_stream, pause, words):
     rows = 17_000
     usual = tags(rows, share=0.6)
-    for age_s, tag in [(30, usual), (20, pd.array([pause] * rows, "Int64")), (10, usual)]:
-        folder.add(age_s=age_s, key=mixed_keys(rows), tag=tag)
+    parts = [(30, usual), (20, pd.array([pause] * rows, "Int64")), (10, usual)]
     counter = Counter(job)
+    if not is_stream:
+        # Files are compared only with earlier data.
+        first = {"key": mixed_keys(rows), "tag": parts.pop(0)[1]}
+        train(job, counter, pd.DataFrame(first), TAGGED, batch_size=8192)
+    for age_s, tag in parts:
+        folder.add(age_s=age_s, key=mixed_keys(rows), tag=tag)
     for batch in job.loader(folder.new() if is_stream else folder.path, TAGGED, 8192):
         counter.push(batch["key"])
     assert sum(counts(job)) == 3 * rows
@@ -70,6 +75,27 @@ def test_another_worker_compares_later_data_with_the_stored_profile(tmp_path, fo
         train(other, Counter(other), folder.new() if is_stream else folder.path, schema)
         assert [warning.split('"')[1] for warning in other.warnings] == ["tag", "price", "click"]
         wait_until(lambda: 'input_changes{job="ctr"} 3' in get(metrics, "metrics"))
+
+
+def test_the_first_files_do_not_drift_from_themselves(job):
+    rows = 20_000
+    log = pd.DataFrame({"key": mixed_keys(rows), "tag": 100 + np.arange(rows) // 2000})
+    counter = Counter(job)
+    for epochs in (1, 2):
+        train(job, counter, log, TAGGED, batch_size=8192, epochs=epochs)
+    assert sum(counts(job)) >= 2 * rows and not job.warnings
+
+
+def test_a_stream_reads_files_from_a_spreadsheet(job, folder):
+    lines = ["Prices", "KEY; Price", *(f"{key}; {key},5" for key in KEYS)]
+    (folder.path / "0.csv").write_text("\r".join(lines))
+    schema = SCHEMA | {"number": [{"column": "price"}]}
+    counter = Counter(job)
+    prices = []
+    for batch in job.loader(folder.new(), schema):
+        counter.push(batch["key"])
+        prices += batch.numbers[:, 0].tolist()
+    assert sorted(prices) == [key + 0.5 for key in sorted(KEYS)]
 
 
 def test_later_files_must_have_the_forms_of_the_first(job):

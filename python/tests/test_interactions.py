@@ -252,6 +252,21 @@ def test_files_of_all_formats_make_one_log(tmp_path):
     assert parts(data) == [[(*row, "a") for row in part] for part in expected]
 
 
+def test_a_file_from_a_spreadsheet_gives_the_clean_result(tmp_path):
+    clean, saved = tmp_path / "clean.csv", tmp_path / "SAVED.CSV"
+    text = "user,item,time\nx,Malmö,2026-04-03T20:30\nx,b,2026-01-31\nx,c,2026-03-20"
+    clean.write_text(text, "utf-8")
+    text = "Log\r\rUser; Item; Time\rx; Malmö; 03/04/2026 8:30 PM\r;;\rx; b; 31 Jan 2026\r"
+    saved.write_text(text + "x; c; 2026/03/20", "cp1252")
+    file = {"encoding": "windows-1252", "date_order": "dmy"}
+    expected = parts(prepare(clean, tmp_path / "clean"))
+    assert parts(prepare(saved, tmp_path / "saved", file=file)) == expected
+    for setting in file:
+        others = {name: value for name, value in file.items() if name != setting}
+        with pytest.raises(downpour.DataError, match=f"row 4.*`{setting}`"):
+            prepare(saved, tmp_path / setting, file=others)
+
+
 def test_file_settings_and_missing_values_are_those_of_a_schema(tmp_path):
     (tmp_path / "log.dat").write_text("NA::a::1\nx::NA::2\nx::b::-1.0\nx::c::3\n")
     file = {"format": "csv", "delimiter": "::", "columns": ["user", "item", "time"]}

@@ -8,6 +8,7 @@ import urllib.error
 import uuid
 from contextlib import closing
 from datetime import datetime, timezone
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
@@ -165,6 +166,28 @@ def test_all_columns_are_cut_and_padded_with_the_items(tmp_path, keep, suffix):
     assert ordered(found) == ordered([padded(row, keep) for row in rows])
 
 
+@pytest.mark.parametrize("keep", ["first", "last"])
+def test_lists_that_are_newest_first_are_declared_or_refused(keep):
+    rows = make_rows(100)
+    frame = pa.Table.from_pylist([only(row, range(len(row["times"]))[::-1]) for row in rows])
+    found = unpack(downpour.Dataset(frame, schema_of(keep, newest_first=True), 32))
+    assert found == [padded(row, keep) for row in rows]
+    for length in (1, LENGTH):
+        with pytest.raises(DataError, match="the oldest event must come first"):
+            list(downpour.Dataset(frame, schema_of(keep, max_len=length)))
+    with pytest.raises(DataError, match="remove `newest_first`"):
+        list(downpour.Dataset(pa.Table.from_pylist(rows), schema_of(keep, newest_first=True)))
+    unchecked = schema_of(keep) | {"column": [{"name": "times", "check": False}]}
+    assert len(unpack(downpour.Dataset(frame, unchecked))) == len(rows)
+
+
+@pytest.mark.parametrize(("keep", "kept"), [("first", [1, 2]), ("last", [2, 3])])
+def test_a_list_without_times_can_be_newest_first(keep, kept):
+    key = HISTORY | {"max_len": 2, "keep": keep, "newest_first": True}
+    [batch] = downpour.Dataset({"history": [[3, 2, 1]]}, {"dim": 4, "key": [key]})
+    assert batch["history"].tolist() == [kept]
+
+
 def test_the_last_item_of_a_list_brings_its_time():
     rows = [row for row in make_rows(100) if present(row)]
     schema = schema_of()
@@ -200,13 +223,15 @@ def test_timestamps_are_counted_in_their_unit(unit, divisor):
         ({"times": [1.5, 2.0]}, "not an exact time"),
         ({"times": [2.0**60, 2.0**61]}, "not an exact time"),
         ({"times": [datetime(2026, 1, 1, tzinfo=timezone.utc)] * 2}, "has no `unit`"),
+        ({"times": [2, 1]}, '"times": the time 2 comes before 1.*`newest_first = true`'),
+        ({"times": [4, 6]}, '"time": "times" has an event at 6, which is after this time, 5'),
         ({"time": None}, '"time": the time is missing'),
         ({"prices": [1.0, math.inf]}, "not a finite"),
     ],
 )
 def test_values_that_do_not_fit_their_items_are_refused(change, message):
     lists = dict.fromkeys(["history", "actions", "times", "prices", "liked"], (1, 0))
-    row = {"user": 1, "item": 1, "time": 5, **lists} | change
+    row = {"user": 1, "item": 1, "time": 5, **lists, "times": (5, 5)} | change
     with pytest.raises(DataError, match=message):
         list(downpour.Dataset(pa.Table.from_pylist([row]), schema_of()))
 
@@ -351,6 +376,18 @@ def test_unknown_items_take_their_values_with_them(trained, tmp_path):
     assert job.evaluate(pa.Table.from_pylist(rows), k=1, items=range(12))["hr@1"] == 1
 
 
+def test_times_in_another_unit_are_refused(trained):
+    job, model, directory = trained
+    rows = [
+        row | {"times": [time // 1000 for time in row["times"]], "time": row["time"] // 1000}
+        for row in REQUESTS
+    ]
+    frame = pa.Table.from_pylist(rows)
+    for use in (downpour.load(directory / "model").predict, job.evaluate, partial(job.fit, model)):
+        with pytest.raises(DataError, match=r"microseconds, but .* trained on nanoseconds"):
+            use(frame)
+
+
 def test_a_model_with_other_parallel_columns_is_refused(trained):
     job, _, _ = trained
     schema = schema_of()
@@ -377,7 +414,8 @@ def test_the_server_keeps_times_exact_and_aligned(trained, tmp_path):
     with serve(tmp_path / "log", *flags) as [address, *_]:
 
         def post(route, body):
-            return json.loads(call(address, route, json.dumps(body).encode()))
+            # Some Windows programs start a body with a byte order mark.
+            return json.loads(call(address, route, json.dumps(body).encode("utf-8-sig")))
 
         def infer(columns):
             inputs = [

@@ -113,6 +113,10 @@ impl Profile {
             let values = &column.values;
             if let Some(reason) = &column.unsupported {
                 warn(reason.clone());
+            } else if let Some(fault) = &values.not_a_number
+                && values.kind() != Kind::Text
+            {
+                warn(fault.clone());
             } else if let Some(example) = &values.not_a_number
                 && values.numbers.count() * 2 >= values.present()
             {

@@ -89,7 +89,7 @@ impl SplitReader {
         let skips =
             limit.is_some_and(|share| share > 0.0 || dataset.estimated_rows() >= Some(RECORDS_MIN));
         let split = Arc::new(split);
-        let source = Records::open(&dataset, encoder, split.clone(), skips)?;
+        let source = Records::open(&dataset, encoder, split.clone(), limit > Some(0.0))?;
         let encoder = encoder.clone();
         Ok(Self {
             current: split.clone(),
@@ -110,7 +110,8 @@ impl SplitReader {
     pub fn read(&mut self) -> Result<Option<Chunk>> {
         let mut chunk = None;
         self.unparsed.clear();
-        if let Some(run) = self.source.read()? {
+        let run = self.source.read();
+        if let Some(run) = run.map_err(|error| self.with_advice(error))? {
             self.current = run.split;
             chunk = run.chunk;
             self.records += chunk.as_ref().map_or(0, |chunk| chunk.rows.len() as u64);
@@ -223,19 +224,35 @@ impl SplitReader {
             }
             Ok(())
         };
-        let mut error =
-            read().err().unwrap_or_else(|| Error::file(&self.split.file, "the file has changed"));
-        if let Error::Row { reason, .. } | Error::Value { reason, .. } = &mut error {
-            *reason += &match self.max_malformed {
-                0.0 => format!(
-                    ". Correct the data, or set {} to the share of such records that may be skipped",
-                    Setting::Named("max_malformed")
-                ),
-                share => format!(
-                    ". Over {}% of the nearby records are malformed, which is too many to skip",
-                    (100.0 * share) as f32
-                ),
-            };
+        // Empty rows are malformed only for a reader that skips records.
+        let Err(mut error) = read() else {
+            let first = self.malformed.first().map_or("", String::as_str);
+            return Error::file(
+                &self.split.file,
+                format!("too many records are malformed: {first}"),
+            );
+        };
+        if let Error::Row { reason, .. } | Error::Value { reason, .. } = &mut error
+            && self.max_malformed > 0.0
+        {
+            *reason += &format!(
+                ". Over {}% of the nearby records are malformed, which is too many to skip",
+                (100.0 * self.max_malformed) as f32
+            );
+        }
+        self.with_advice(error)
+    }
+
+    /// Says that a malformed record could be skipped, if none may be so far.
+    fn with_advice(&self, mut error: Error) -> Error {
+        if let Error::Row { reason, .. } | Error::Value { reason, .. } = &mut error
+            && self.skips
+            && self.max_malformed == 0.0
+        {
+            *reason += &format!(
+                ". Correct the data, or set {} to the share of such records that may be skipped",
+                Setting::Named("max_malformed")
+            );
         }
         error
     }

@@ -325,7 +325,7 @@ impl TrainBuilder {
             (clock, start_position.samples),
             self.planned_samples(&data, &start_position)?,
         )?;
-        let known = KnownInputs::read(&self.job, &layout, self.checks.max_malformed)?;
+        let known = KnownInputs::read(&self.job, &layout, &data, start_position.is_stream)?;
         let marks = KnownMarks::new(self.job.connection());
         let assignment = match self.stream() {
             None => Assignment::Shared(tasks, marks, known),
@@ -341,6 +341,7 @@ impl TrainBuilder {
         self.opened = Ok((layout.clone(), dataset));
         let data = self.source.check(&layout.schema, self.checks)?;
         self.job.report_check(&data)?;
+        KnownInputs::check_times(&self.job, &data)?;
         self.read_options.row_bytes = data.row_bytes();
         Ok((layout, data))
     }

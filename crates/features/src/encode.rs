@@ -9,6 +9,7 @@ pub mod hash;
 mod history;
 pub mod lists;
 pub mod malformed;
+pub mod notation;
 pub mod rules;
 
 use std::collections::BTreeMap;
@@ -43,8 +44,9 @@ impl Encoder {
     pub fn new(schema: impl Into<Arc<Schema>>) -> Self {
         let schema: Arc<Schema> = schema.into();
         let own = schema.missing_by_column().into_iter();
-        let own_rules = own.map(|(column, words)| (column.into(), Rules::new(words))).collect();
-        Self { rules: Rules::new(&schema.spec().missing), own_rules, schema, reads_stream: false }
+        let rules = |words| Rules::new(words).with_date_order(schema.spec().file.date_order);
+        let own_rules = own.map(|(column, words)| (column.into(), rules(words))).collect();
+        Self { rules: rules(&schema.spec().missing), own_rules, schema, reads_stream: false }
     }
 
     /// Creates an encoder that rejects the records for which the schema's condition is unknown. A
@@ -185,6 +187,7 @@ impl<'a> Rows<'a> {
                     salt: hash.as_ref(),
                     keys_max: feature.max_len.map_or(usize::MAX, |len| len as usize),
                     keep: feature.keep,
+                    backward: feature.keeps_stored_end(),
                     rules: self.encoder.rules(column),
                 };
                 if self.encoder.schema.single_valued.contains(&feature.name) {

@@ -23,9 +23,9 @@ pub use encode::encoded::{Encoded, Finished, Keys, Origin};
 pub use encode::hash::Salt;
 pub use error::{Error, Result, did_you_mean};
 pub use schema::{
-    Bucket, BucketSpec, ColumnSpec, Columns, CrossSpec, Feature, FileSpec, Format, Keep, KeySpec,
-    Label, LabelRule, LabelSpec, Number, NumberSpec, Objective, Parallel, ParallelKind,
-    ParallelSpec, Pooling, SamplingCheck, SamplingRate, Schema, Source, Spec, TimeUnit, Transform,
-    UnusedInputs,
+    Bucket, BucketSpec, ColumnSpec, Columns, CrossSpec, DateOrder, Feature, FileSpec, Format, Keep,
+    KeySpec, Label, LabelRule, LabelSpec, Number, NumberSpec, Objective, Parallel, ParallelKind,
+    ParallelSpec, Pooling, SamplingCheck, SamplingRate, Schema, Source, Spec, TimeUnit, TimeUnits,
+    Transform, UnusedInputs,
 };
 pub use split::{Chunk, Part, Split, delimited_field};

@@ -44,6 +44,8 @@ pub(crate) struct Feature<'a> {
     max_len: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     keep: Option<Keep>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    newest_first: bool,
     /// The index of the history.
     #[serde(skip_serializing_if = "Option::is_none")]
     along: Option<usize>,
@@ -153,6 +155,7 @@ impl<'a> Feature<'a> {
             pool: feature.pooling,
             max_len: feature.max_len,
             keep: (feature.keep == Keep::Last).then_some(Keep::Last),
+            newest_first: feature.newest_first,
             along: feature.along,
             salt: salt.map(Salt::text),
             keys,

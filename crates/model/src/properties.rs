@@ -23,6 +23,7 @@ use downpour_checkpoint::migration::{self, Document, version_1};
 use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::cluster::checkpoint::NetworkCheck;
+use downpour_features::TimeUnits;
 use downpour_features::drift::InputProfile;
 use downpour_proto::v1;
 use serde::Serialize;
@@ -60,6 +61,8 @@ pub static TRAINING_DATA: Property<TrainingData> = Property::json("data");
 pub static LIST_FEATURES: Property<BTreeMap<String, bool>> = Property::json("list-features");
 /// The features whose keys had weights from a map or a vector in the latest training data.
 pub static MAP_FEATURES: Property<BTreeSet<String>> = Property::json("map-features");
+/// The lists of times that training has checked, and their units.
+pub static TIME_UNITS: Property<TimeUnits> = Property::json("time-units");
 /// How the inputs and labels of recent training data were distributed.
 pub static INPUT_PROFILE: Attached<InputProfile> = Attached {
     key: "input-profile",

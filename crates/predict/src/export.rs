@@ -29,7 +29,8 @@ use downpour_model::export::{
     Export, FEATURES_FILE, Features, FileInfo, FrozenBy, Onnx, TableInfo, columns,
 };
 use downpour_model::properties::{
-    DESCRIPTION, GRAPH, INHERITED_MEANING, INVENTORY, LIST_FEATURES, MAP_FEATURES, TRAINING_DATA,
+    DESCRIPTION, GRAPH, INHERITED_MEANING, INVENTORY, LIST_FEATURES, MAP_FEATURES, TIME_UNITS,
+    TRAINING_DATA,
 };
 use downpour_model::signature::Signature;
 use serde::Serialize;
@@ -252,6 +253,7 @@ async fn write_to(
         single_valued: single_valued.into_keys().collect(),
         map_features,
         inherited_meaning: inherited_meaning.filter(|_| model.schema.is_none()),
+        time_units: TIME_UNITS.get(&manifest.properties)?.unwrap_or_default(),
         files: BTreeMap::new(),
         model,
     };

@@ -157,7 +157,7 @@ impl Predictor {
         let template = network.file().get(..onnx.template_bytes);
         let template = template.ok_or_else(|| invalid("dense.onnx is truncated"))?.into();
         let graph = Graph { template, ..onnx.graph.clone() };
-        let trained = Arc::new(schema);
+        let trained = Arc::new(schema.with_time_units(&features.time_units));
         let ids = IdNetwork::new(&graph, &trained, &network)?;
         let ports = ids.as_ref().map_or_else(|| network.inputs(), |ids| ids.ports.as_slice());
         let feed = Feed::new(&trained, &tables, &graph, ports, &features.single_valued);

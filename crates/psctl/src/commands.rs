@@ -12,6 +12,7 @@ pub(crate) mod job;
 pub(crate) mod local;
 pub(crate) mod model;
 pub(crate) mod node;
+mod notation;
 pub(crate) mod predict;
 pub(crate) mod recommend;
 pub(crate) mod run;

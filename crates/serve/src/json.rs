@@ -21,6 +21,11 @@ pub(crate) enum Scalar<'a> {
     Text(Cow<'a, str>),
 }
 
+/// Strips the byte order mark with which some Windows programs start a request.
+pub(crate) fn without_mark(body: &[u8]) -> &[u8] {
+    body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body)
+}
+
 #[derive(Clone)]
 pub(crate) struct Parser<'a> {
     text: &'a str,
@@ -29,7 +34,7 @@ pub(crate) struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     pub(crate) fn new(text: &'a str) -> Self {
-        Self { text, at: 0 }
+        Self { text, at: text.len() - without_mark(text.as_bytes()).len() }
     }
 
     #[cold]

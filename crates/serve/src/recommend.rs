@@ -63,7 +63,7 @@ fn answer(server: &Server, name: &str, version: &str, body: &[u8]) -> Result<Rep
     if !version.is_empty() && version != index.model().version() {
         return Err(not_in_service(version, index.model().version()));
     }
-    let json: Value = serde_json::from_slice(body)
+    let json: Value = serde_json::from_slice(crate::json::without_mark(body))
         .map_err(|error| Error::invalid(format!("invalid JSON: {error}")))?;
     let is_batch = json.is_array();
     let batch = if let Value::Array(batch) = json { batch } else { vec![json] };

@@ -149,7 +149,12 @@ class Schema:
 
     @classmethod
     def infer(
-        cls, data: Data, label: str | Sequence[str] | None = None, *, dim: int | None = None
+        cls,
+        data: Data,
+        label: str | Sequence[str] | None = None,
+        *,
+        dim: int | None = None,
+        file: Mapping[str, object] | None = None,
     ) -> "Schema":
         """Reads all of the data, and returns the schema that `psctl data inspect` suggests.
 
@@ -157,9 +162,11 @@ class Schema:
         of the numbers, so infer it once, from the training data.
 
         Args:
-            data: A frame or paths, as for `Job.loader`. Text files need a header line.
+            data: A frame or paths, as for `Job.loader`.
             label: The column or columns to predict, or `[]` for none. Default: a guess.
             dim: The dimension of all embeddings. Default: 16.
+            file: The schema's `[file]` settings, such as `{"encoding": "windows-1252"}`, or the
+                `columns` of text files without a header line.
 
         Raises:
             DataError: The data cannot be read.
@@ -174,7 +181,8 @@ class Schema:
         labels = [_check.instance("label", name, str) for name in given]
         settings = {} if dim is None else {"dim": _check.integer("dim", dim, 1)}
         source = Source("data", data)
-        native, notes = _native.Schema.infer(source.paths, None if label is None else labels)
+        base = cls({} if file is None else {"file": file}).native
+        native, notes = _native.Schema.infer(source.paths, None if label is None else labels, base)
         for note in notes:
             _log.warning("Schema.infer: %s", note)
         return cls(cls(native).to_dict() | settings)

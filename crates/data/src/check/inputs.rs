@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use downpour_features::{Chunk, Encoded, Error, Keys, Result, Schema, Source};
+use downpour_features::{
+    Chunk, Encoded, Error, Keys, ParallelKind, Result, Schema, Source, TimeUnit, TimeUnits,
+};
 
 use super::DataCheck;
 
@@ -10,6 +12,9 @@ use super::DataCheck;
 const ROWS_MIN: u64 = 100;
 /// In a stream, a smaller share of lists is taken for malformed records.
 const LIST_SHARE_MIN: f64 = 0.01;
+
+/// Times have a unit if this share of them are recent in it. Counters pass through such values too.
+const UNIT_SHARE_MIN: f64 = 0.99;
 
 /// The forms of the inputs in the sampled rows.
 #[derive(Debug, Default)]
@@ -25,6 +30,8 @@ pub(super) struct InputTally {
     weighted: BTreeSet<usize>,
     /// By feature, what the first sizable batch suggests to be wrong.
     doubts: BTreeMap<usize, Option<&'static str>>,
+    /// By list of times, how many of its times and of its `now` are recent in each unit or in none.
+    units: BTreeMap<String, BTreeMap<Option<TimeUnit>, u64>>,
 }
 
 impl InputTally {
@@ -37,6 +44,15 @@ impl InputTally {
                 let count = (values.len() - values.logical_null_count()).max(1) as u64;
                 let form = usize::from(field.data_type().is_nested());
                 self.forms.entry(field.name().clone()).or_default()[form] += count;
+            }
+        }
+        for parallel in schema.parallel().iter().filter(|own| own.kind == ParallelKind::Time) {
+            let counts = self.units.entry(schema.list_of(parallel).name.clone()).or_default();
+            let rows = batch.times.chunks(schema.parallel_widths().0);
+            // Padding is 0.
+            for &time in rows.flat_map(|row| &row[parallel.span.clone()]).filter(|time| **time != 0)
+            {
+                *counts.entry(TimeUnit::of_recent(time)).or_default() += 1;
             }
         }
         for (index, (feature, keys)) in schema.features().iter().zip(&batch.features).enumerate() {
@@ -112,6 +128,42 @@ impl DataCheck {
                 maps.insert(feature.name.clone());
             }
         }
+    }
+
+    /// Adds the checked lists of times to `known`, with the units that the sample shows. A unit that
+    /// is known stays.
+    pub fn update_time_units(&self, known: &mut TimeUnits) {
+        let tally = self.tally();
+        for name in self.schema.time_units().keys() {
+            let counts = tally.inputs.units.get(name).into_iter().flatten();
+            let total: u64 = counts.clone().map(|(_, count)| count).sum();
+            let recent = counts.filter(|(unit, _)| unit.is_some());
+            let is_unix = recent.clone().map(|(_, count)| count).sum::<u64>() as f64
+                >= UNIT_SHARE_MIN * total as f64;
+            let most = recent.max_by_key(|(_, count)| **count).filter(|_| is_unix);
+            let unit = known.entry(name.clone()).or_default();
+            *unit = unit.or_else(|| *most?.0);
+        }
+    }
+
+    /// Fails if the times of the sample are in other units than the `trained` ones.
+    pub fn require_time_units(&self, trained: &TimeUnits) -> Result<()> {
+        let mut own = TimeUnits::new();
+        self.update_time_units(&mut own);
+        for (column, own) in own {
+            if let (Some(own), Some(&Some(trained))) = (own, trained.get(&column))
+                && own != trained
+            {
+                let reason = format!(
+                    "the times seem to be in {}, but the model was trained on {} since 1970; \
+                     convert them to that unit",
+                    own.plural(),
+                    trained.plural()
+                );
+                return Err(Error::Column { file: self.name.clone(), column, reason });
+            }
+        }
+        Ok(())
     }
 
     /// Adds the sample to `known`, which says for each feature whether it has lists. The few odd

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use downpour_core::model::spec::{NAME_BYTES_MAX, check_name};
 use downpour_core::setting::Setting;
 use downpour_features::schema::LENGTH_MAX;
-use downpour_features::{Error, Result, Schema, Spec, did_you_mean};
+use downpour_features::{Columns, Error, Result, Schema, Spec, did_you_mean};
 
 use super::values::DAY_S;
 use super::{ColumnProfile, Kind, Profile, Quantiles, Shape, Values};
@@ -31,6 +31,11 @@ const OUTCOME_NAMES: &str = "label target click clicked purchase purchased buy b
                              comment finish add_to_cart ordered";
 /// An integer column whose name ends with one of these words may hold Unix times.
 const TIME_WORDS: &str = "time timestamp ts date at";
+
+/// The names of a column that identifies a list of ranked rows, without case and punctuation.
+const QUERY_NAMES: &str = "qid queryid searchid srchid requestid impressionid slateid";
+/// Whole labels from 0 to at most this are grades, if the rows form lists.
+const GRADE_MAX: f64 = 10.0;
 
 /// A schema that suits the profiled data.
 #[derive(Clone, Debug)]
@@ -99,19 +104,29 @@ impl Profile {
     ) -> Result<Suggestion> {
         let mut body = String::new();
         let mut missing: BTreeSet<&String> = base.missing.iter().collect();
+        let is_label =
+            |column: &ColumnProfile| labels.iter().any(|label| label.name == column.name);
+        let mut queries =
+            self.columns.iter().filter(|column| is_query(column) && !is_label(column));
+        let group = queries.find(|column| !labels.is_empty() && forms_lists(column));
+        let group = group.map(|column| &column.name);
+        notes.extend(group.map(|name| {
+            format!("took {name:?} for the ID of a list; a batch must hold the longest list")
+        }));
         for column in labels {
             let unusable = |reason| Error::schema(format!("label {:?}: {reason}", column.name));
-            let (section, markers) = label(column, &mut notes).map_err(unusable)?;
+            let (section, markers) =
+                label(column, group.is_some(), &mut notes).map_err(unusable)?;
             missing.extend(markers);
             body += &render(column, &section);
         }
-        let is_label =
-            |column: &ColumnProfile| labels.iter().any(|label| label.name == column.name);
         let is_weights = |column: &ColumnProfile| {
             let keys = column.name.strip_suffix(".value").and_then(|name| self.column(name));
             keys.is_some_and(|keys| self.weights_of(keys).is_some())
         };
-        let inputs = self.columns.iter().filter(|column| !is_label(column) && !is_weights(column));
+        let inputs = self.columns.iter().filter(|column| {
+            !is_label(column) && !is_weights(column) && Some(&column.name) != group
+        });
         let (mut used, unused): (Vec<_>, Vec<_>) = inputs
             .map(|column| {
                 (column, self.outcome(column, labels).unwrap_or_else(|| self.section(column)))
@@ -182,6 +197,7 @@ impl Profile {
             "# A starting schema from `psctl data inspect`. Remove the columns that are \
                         not known\n# at prediction time.\ndim = 16\n"
                 .to_owned();
+        text.extend(group.map(|name| format!("group = {}\n", quote(name))));
         if !missing.is_empty() {
             text += &format!("missing = {}\n", list(missing));
         }
@@ -248,7 +264,7 @@ impl Profile {
             }
             None => return None,
         };
-        let (section, _) = label(column, &mut Vec::new()).ok()?;
+        let (section, _) = label(column, false, &mut Vec::new()).ok()?;
         Some(section.unused(format!("{evidence}, so it is probably a second label")))
     }
 
@@ -297,13 +313,39 @@ fn obstacle(column: &ColumnProfile, absent_from: Option<&String>) -> Option<Stri
         Some(reason.clone())
     } else if column.name.starts_with("__index_level_") || column.name == "Unnamed: 0" {
         Some("it is the index of a pandas frame".into())
-    } else if column.name.is_empty() || column.name.contains("..") {
-        Some("a schema cannot refer to a column of this name".into())
+    } else if column.name.is_empty() || is_range(&column.name) {
+        Some(
+            "its name is empty or reads as a range; list it in the `aliases` of a [[column]]"
+                .into(),
+        )
     } else if let Some(file) = absent_from {
         Some(format!("{file} does not have it"))
     } else {
         (column.values.kind() == Kind::Empty).then(|| "it is empty in every row".into())
     }
+}
+
+fn is_range(name: &str) -> bool {
+    !Columns::from(name).expand().is_ok_and(|names| names == [name])
+}
+
+fn is_query(column: &ColumnProfile) -> bool {
+    let mut name = column.name.to_ascii_lowercase();
+    name.retain(|c| c.is_ascii_alphanumeric());
+    column.shape == Some(Shape::Single) && QUERY_NAMES.split(' ').any(|query| query == name)
+}
+
+/// Returns true if every row has a value, and the rows of each value are adjacent and usually several.
+fn forms_lists(column: &ColumnProfile) -> bool {
+    let values = &column.values;
+    let distinct = values.distinct_count();
+    // A large count of distinct values is an estimate, with a standard error of 0.8%.
+    let slack = if values.distinct.exact().is_some() { 0 } else { distinct / 30 };
+    column.missing() == 0
+        && column.absent_from.is_none()
+        && values.not_a_key.is_none()
+        && (2..=distinct + slack).contains(&values.runs)
+        && values.present() >= 2 * values.runs
 }
 
 /// Chooses the section of a column with one value per row.
@@ -327,6 +369,11 @@ fn single(column: &ColumnProfile) -> Section {
     let key = key(values, "");
     if distinct == 1 && column.missing() == 0 {
         key.unused("it has the same value in every row")
+    } else if is_query(column) {
+        key.unused(
+            "it is the ID of a query, which later data does not repeat; if the rows of each query \
+             are adjacent, it can be the schema's `group`",
+        )
     } else if kind == Kind::Time && min >= 0.0 && max < DAY_S {
         number(values)
     } else if (is_time || kind == Kind::Time) && distinct > CATEGORIES_MAX {
@@ -423,6 +470,7 @@ fn bucket(values: &Values) -> Section {
 /// Returns the section of a label, and the texts that mark it as missing.
 fn label<'a>(
     column: &'a ColumnProfile,
+    has_lists: bool,
     notes: &mut Vec<String>,
 ) -> std::result::Result<(Section, Vec<&'a String>), String> {
     let values = &column.values;
@@ -439,12 +487,17 @@ fn label<'a>(
     if values.distinct_count() < 2 {
         return Err("it has the same value in every row that was read".into());
     }
+    let is_grade = values.fractions == 0 && min >= 0.0 && max <= GRADE_MAX;
     let mut settings = match classes[..] {
         _ if values.kind() == Kind::Time => return Err("it is a time".into()),
         _ if values.are_numbers() && min >= 0.0 && max <= 1.0 => String::new(),
         [_, _] if values.are_numbers() && values.distinct_count() == 2 => {
             note(format!("{max} is the positive class"));
             format!("threshold = {:?}\n", min.midpoint(max))
+        }
+        _ if has_lists && values.are_numbers() && is_grade => {
+            note("it is a grade within its list; \"pairwise\" is the other such objective".into());
+            "objective = \"listwise\"\n".into()
         }
         _ if values.are_numbers() => {
             note(format!(

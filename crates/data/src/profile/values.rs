@@ -7,6 +7,7 @@ use arrow_schema::DataType;
 use downpour_core::hash::{FNV_OFFSET, fnv1a};
 use downpour_features::encode::canonical;
 use downpour_features::encode::column::{Column, Scratch, show};
+use downpour_features::encode::notation::Notation;
 use serde::{Deserialize, Serialize};
 
 use super::separators::Separators;
@@ -70,6 +71,9 @@ pub struct Values {
     /// Number of numbers that are not whole.
     pub(super) fractions: u64,
     pub(super) separators: Separators,
+    /// Number of runs of equal values, and the hashes of the first and the last value.
+    pub(super) runs: u64,
+    ends: Option<(u64, u64)>,
     /// The first value that cannot be a number, and the first that cannot be a key.
     pub(super) not_a_number: Option<String>,
     pub(super) not_a_key: Option<String>,
@@ -139,7 +143,7 @@ impl Values {
             }
             match column.text(i, &mut scratch) {
                 Ok(None) => self.missing += 1,
-                Ok(Some(text)) => self.add_text(text, file),
+                Ok(Some(text)) => self.add_text(text, file, column.notation()),
                 Err(fault) => {
                     self.not_a_key.get_or_insert(fault);
                     match column.number(i) {
@@ -161,7 +165,7 @@ impl Values {
     /// Adds the index of a vector's entry.
     pub(super) fn add_index(&mut self, index: usize) {
         self.total += 1;
-        self.add_text(itoa::Buffer::new().format(index).as_bytes(), "");
+        self.add_text(itoa::Buffer::new().format(index).as_bytes(), "", Notation::default());
     }
 
     /// Adds a number that has no canonical text.
@@ -173,11 +177,21 @@ impl Values {
         });
     }
 
-    fn add_text(&mut self, bytes: &[u8], file: &str) {
+    fn add_text(&mut self, bytes: &[u8], file: &str, notation: Notation) {
         let text = std::str::from_utf8(bytes.trim_ascii()).unwrap_or("binary");
         let digits = text.strip_prefix(['-', '+']).unwrap_or(text).as_bytes();
         let number = text.parse().ok().filter(|x: &f64| x.is_finite());
         self.count(bytes, || readable(bytes));
+        if let Some(number) = notation.decimal(bytes) {
+            // It may also be one of the shorter lists.
+            self.separators.add(text);
+            let is_whole = number.as_ref().is_ok_and(|x| x.fract() == 0.0);
+            return self.add_spelled(
+                if is_whole { Kind::Integer } else { Kind::Float },
+                number,
+                file,
+            );
+        }
         match (number, digits) {
             // Leading zeros mark a code, such as a postal code.
             (Some(_), [b'0', b'0'..=b'9', ..]) => self.add_kind(Kind::Text, None),
@@ -194,6 +208,10 @@ impl Values {
                 }
                 Some(x) => self.add_kind(Kind::Time, Some(x)),
                 None => {
+                    if let Some(moment) = notation.moment(bytes) {
+                        let seconds = moment.map(canonical::Moment::number);
+                        return self.add_spelled(Kind::Time, seconds, file);
+                    }
                     let example = || format!("{} is not a number in {file}", show(bytes));
                     self.not_a_number.get_or_insert_with(example);
                     self.separators.add(text);
@@ -201,6 +219,14 @@ impl Values {
                 }
             },
         }
+    }
+
+    /// Adds a number or a time in the notation of its file, which may leave it ambiguous.
+    fn add_spelled(&mut self, kind: Kind, number: Result<f64, String>, file: &str) {
+        if let Err(fault) = &number {
+            self.not_a_number.get_or_insert_with(|| format!("in {file}, {fault}"));
+        }
+        self.add_kind(kind, number.ok());
     }
 
     fn add_kind(&mut self, kind: Kind, number: Option<f64>) {
@@ -215,6 +241,12 @@ impl Values {
         let hash = fnv1a(FNV_OFFSET, identity);
         self.distinct.insert(hash);
         self.frequent.insert(hash, text);
+        self.add_runs(1, (hash, hash));
+    }
+
+    fn add_runs(&mut self, runs: u64, (first, last): (u64, u64)) {
+        self.runs += runs - u64::from(self.ends.is_some_and(|ends| ends.1 == first));
+        self.ends = Some((self.ends.map_or(first, |ends| ends.0), last));
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
@@ -229,6 +261,7 @@ impl Values {
         }
         self.fractions += other.fractions;
         self.separators.merge(&other.separators);
+        other.ends.into_iter().for_each(|ends| self.add_runs(other.runs, ends));
         keep_first(&mut self.not_a_number, &other.not_a_number);
         keep_first(&mut self.not_a_key, &other.not_a_key);
     }

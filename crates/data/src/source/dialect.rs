@@ -10,7 +10,7 @@ use crate::source::lines::{Lines, without_terminator};
 use crate::source::storage::file_name;
 
 /// How a file writes its fields.
-#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Dialect {
     delimiter: Vec<u8>,
     trim: bool,
@@ -40,6 +40,14 @@ struct Fields {
     ends: Vec<usize>,
 }
 
+/// A record among the first lines of a file.
+pub(crate) struct Row {
+    /// Its offset in those lines.
+    pub(crate) start: usize,
+    /// Empty if its quotes are invalid.
+    pub(crate) fields: Vec<String>,
+}
+
 enum Malformed {
     Unterminated,
     AfterQuote(String),
@@ -61,7 +69,59 @@ impl Dialect {
         };
         let delimiter = spec.delimiter.as_deref().unwrap_or(if is_tsv { "\t" } else { "," });
         let lenient = is_tsv && spec.quotes.is_none() && spec.escape.is_none();
-        Self { delimiter: delimiter.into(), trim: spec.trim, escapes, lenient }
+        Self { delimiter: delimiter.into(), trim: spec.trim == Some(true), escapes, lenient }
+    }
+
+    pub(crate) fn has_delimiter(&self, delimiter: &str) -> bool {
+        self.delimiter == delimiter.as_bytes()
+    }
+
+    pub(crate) fn with_delimiter(&self, delimiter: &str) -> Self {
+        Self { delimiter: delimiter.into(), ..self.clone() }
+    }
+
+    pub(crate) fn with_trim(&self, trim: bool) -> Self {
+        Self { trim, ..self.clone() }
+    }
+
+    /// Returns true for a line of spaces, and if `or_empty_fields` also for one of delimiters.
+    #[inline]
+    fn is_blank(&self, line: &[u8], or_empty_fields: bool) -> bool {
+        if line.first().is_some_and(u8::is_ascii_alphanumeric) {
+            return false;
+        }
+        let mut fields = line.split(|byte| self.delimiter.contains(byte)).map(<[u8]>::trim_ascii);
+        match or_empty_fields {
+            true => fields.all(|field| matches!(field, b"" | b"\"\"")),
+            false => fields.next().is_some_and(<[u8]>::is_empty) && fields.next().is_none(),
+        }
+    }
+
+    /// Splits whole lines into records of any width, and leaves out the blank lines.
+    pub(crate) fn rows<'a>(&'a self, text: &'a [u8]) -> impl Iterator<Item = Row> + 'a {
+        let mut end = 0;
+        let mut parsed = Fields::default();
+        std::iter::from_fn(move || {
+            let mut lines = text[end..].split_inclusive(|byte| *byte == b'\n');
+            let mut line = lines.next()?;
+            while self.is_blank(line, false) {
+                end += line.len();
+                line = lines.next()?;
+            }
+            let start = end;
+            let unquoted = (self.escapes.is_empty() || self.lenient).then_some(None);
+            let mut escapes = self.escapes.iter().copied().map(Some).chain(unquoted);
+            let length = escapes
+                .find_map(|escape| self.parse(&text[start..], escape, None, &mut parsed).ok());
+            end += length.unwrap_or(line.len());
+            let mut field_start = 0;
+            let field = |&end: &usize| {
+                let bytes = &parsed.bytes[std::mem::replace(&mut field_start, end)..end];
+                String::from_utf8_lossy(bytes).into_owned()
+            };
+            let fields = parsed.ends.iter().filter(|_| length.is_some()).map(field).collect();
+            Some(Row { start, fields })
+        })
     }
 
     /// Makes the second escape character the most likely one.
@@ -158,6 +218,8 @@ pub(crate) struct Records {
     pub(crate) multiline: bool,
     /// True once a record was valid only with the less likely escape character.
     pub(crate) second_escape: bool,
+    /// Whether a row that has only delimiters is left out.
+    pub(crate) skips_empty_rows: bool,
     fields: Fields,
 }
 
@@ -169,6 +231,7 @@ impl Records {
             width,
             multiline: false,
             second_escape: false,
+            skips_empty_rows: false,
             fields: Fields::default(),
         }
     }
@@ -180,10 +243,14 @@ impl Records {
             let Dialect { delimiter, trim, escapes, .. } = &self.dialect;
             let checked_width = self.width.filter(|_| self.lines.rejects.is_some());
             let row = self.lines.number + 1;
+            // Among skipped records, a blank row is one of them, which stored positions count.
+            let skips_blanks = checked_width.is_none();
             let Some(line) = self.lines.peek()? else { return Ok(None) };
             let length = line.len();
             let text = without_terminator(line);
-            if text.is_empty() && self.width != Some(1) {
+            let is_blank = text.is_empty()
+                || (skips_blanks && self.dialect.is_blank(text, self.skips_empty_rows));
+            if is_blank && self.width != Some(1) {
                 self.lines.consume(length, 1);
                 continue;
             }

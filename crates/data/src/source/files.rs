@@ -1,5 +1,6 @@
 pub(crate) mod contents;
 pub(crate) mod listed;
+mod spelling;
 mod stage;
 pub(crate) mod unlabeled;
 
@@ -12,20 +13,24 @@ use std::sync::{Arc, OnceLock};
 use arrow_array::{ArrayRef, StringArray};
 use arrow_schema::{DataType, Field};
 use downpour_core::hash::mix64;
+use downpour_features::encode::notation::Notation;
+use downpour_features::schema::Content as Passed;
 use downpour_features::{Chunk, Error, FileSpec, Part, Result, Schema, Split};
 use lru::LruCache;
 use parking_lot::Mutex;
 
+use self::spelling::EmptyRows;
 use self::stage::Stage;
 use crate::source::avro_file::AvroFile;
 use crate::source::bucket::CACHE_BYTES;
 use crate::source::discover::{Finder, Found};
+use crate::source::header::Wanted;
 use crate::source::lines::{OVERHANG, Rejects};
 use crate::source::parquet::{self, Footer, ReadOrder};
 use crate::source::record::Projection;
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Survey};
-use crate::source::{aliases, csv, iceberg, libfm, split};
+use crate::source::{aliases, csv, iceberg, libfm, split, text};
 use crate::{BatchReader, CHUNK_ROWS_MAX, Dataset, Inventory, Listed, Neighbors};
 
 /// Minimum number of splits, unless they would become too small. A shuffle mixes sorted data by
@@ -52,6 +57,11 @@ pub struct Files {
     selection: u64,
     /// The wanted columns that may be whole structs.
     structs: Arc<[String]>,
+    /// The wanted columns of delimited files that need not be text.
+    binary: Arc<[String]>,
+    empty_rows: EmptyRows,
+    /// For the frames of a sample, the notation of the files that their rows are from.
+    notations: Arc<HashMap<String, Notation>>,
     /// Maximum split size as (Parquet rows, text bytes).
     split_max: (u64, u64),
     splits: Arc<OnceLock<Vec<Split>>>,
@@ -126,11 +136,17 @@ pub fn latest_versions<S: AsRef<str>>(paths: &[S]) -> Result<Vec<u64>> {
 /// Like [`open`], but reads every column. The fields of structs become columns with dotted names,
 /// text columns are binary, and the partition columns come last.
 pub fn open_all_columns<S: AsRef<str>>(paths: &[S], spec: &FileSpec) -> Result<Files> {
-    Ok(Files::new(Listed::new(paths, spec, &[])?.finish(None)?, None))
+    Ok(Files::new(Listed::new(paths, spec, &[])?.finish(&[], None)?, None))
 }
 
 fn columns_of(schema: &Schema) -> Arc<[String]> {
     schema.columns().into_iter().map(String::from).collect()
+}
+
+fn binary_columns(schema: &Schema) -> Arc<[String]> {
+    let passed = schema.passthrough().iter().filter(|passed| passed.content == Passed::Bytes);
+    let aliases = |column| schema.spec().file.aliases.get(column).into_iter().flatten();
+    passed.flat_map(|passed| aliases(&passed.column).chain([&passed.column])).cloned().collect()
 }
 
 impl Listing {
@@ -215,12 +231,15 @@ impl Files {
         }
         let share = |of: u64, (min, max): (u64, u64)| (of / TARGET_SPLITS).clamp(min, max);
         let split_max = (share(rows, SPLIT_ROWS), share(bytes, SPLIT_BYTES));
-        let (structs, splits, order, stage) = Default::default();
+        let (structs, binary, empty_rows, notations, splits, order, stage) = Default::default();
         Self {
             listing: Arc::new(listing),
             wanted,
             selection: 0,
             structs,
+            binary,
+            empty_rows,
+            notations,
             split_max,
             splits,
             order,
@@ -231,7 +250,9 @@ impl Files {
     /// Selects the columns and the rows of `schema`.
     pub(crate) fn read_for(self, schema: &Schema) -> Self {
         let selection = schema.selection_id();
-        Self { wanted: Some(columns_of(schema)), selection, ..self }
+        let wanted = Some(columns_of(schema));
+        let empty_rows = EmptyRows::of(schema);
+        Self { wanted, selection, binary: binary_columns(schema), empty_rows, ..self }
     }
 
     /// Opens files without a listing or a log message. Returns `None` if none has a known format.
@@ -244,7 +265,9 @@ impl Files {
     ) -> Result<Option<Self>> {
         let spec = &schema.spec().file;
         let wanted = columns_of(schema);
-        let survey = Survey { storage, spec, sample_bytes: SAMPLE_BYTES.0, expected: None };
+        let header = &Wanted::new(schema.columns(), spec);
+        let sample_bytes = SAMPLE_BYTES.0;
+        let survey = Survey { storage, spec, wanted: header, sample_bytes, expected: None };
         let mut files: Vec<DataFile> = Vec::new();
         for found in found {
             let Some(file) = survey.examine(found)? else { continue };
@@ -264,6 +287,7 @@ impl Files {
             footers: LruCache::new(CACHED_FOOTERS).into(),
         };
         let opened = Self::new(listing, (!wanted.is_empty()).then_some(wanted));
+        let opened = Self { binary: binary_columns(schema), ..opened };
         for file in opened.listing.files.iter().filter(|file| file.rows > 0) {
             opened.columns(file)?;
         }
@@ -271,10 +295,12 @@ impl Files {
     }
 
     /// Returns the same files, read for another schema. They are listed again, at the same table
-    /// versions, only if that schema has another `[file]` section.
+    /// versions, only if that schema has another `[file]` section, or if a header was guessed
+    /// without a schema.
     pub fn with_schema(&self, schema: &Schema) -> Result<Self> {
-        let Listing { paths, spec, versions, .. } = &*self.listing;
-        if *spec == schema.spec().file {
+        let Listing { paths, spec, versions, files, .. } = &*self.listing;
+        let is_guessed = |file: &DataFile| matches!(&file.content, Content::Delimited { layout, .. } if !layout.is_plain());
+        if *spec == schema.spec().file && (self.wanted.is_some() || !files.iter().any(is_guessed)) {
             return Ok(self.clone().read_for(schema));
         }
         open_at(paths, schema, versions)
@@ -288,7 +314,7 @@ impl Files {
         let mut listed = Listed::new(paths, spec, versions)?;
         listed.set_inventory(inventory.clone());
         listed.accept_unfinished();
-        let mut listing = listed.finish(None)?;
+        let mut listing = listed.finish(self.wanted.as_deref().unwrap_or_default(), None)?;
         for file in listing.files.extract_if(.., |file| !keep(file.id())) {
             listing.summary.files -= 1;
             listing.summary.rows = listing.summary.rows.saturating_sub(file.rows);
@@ -298,7 +324,12 @@ impl Files {
             let reason = "none of the earlier files is left".into();
             return Err(Error::NoData { path: describe(paths), reason });
         }
-        Ok(Self { selection: self.selection, ..Self::new(listing, self.wanted.clone()) })
+        Ok(Self {
+            selection: self.selection,
+            binary: self.binary.clone(),
+            empty_rows: self.empty_rows.clone(),
+            ..Self::new(listing, self.wanted.clone())
+        })
     }
 
     /// Returns a short ID of each file, which does not depend on where the dataset is stored.
@@ -366,9 +397,13 @@ impl Files {
         let wanted = self.wanted.iter().flat_map(|names| names.iter().map(String::as_str));
         let mut stored = Vec::new();
         let mut constant = Vec::new();
-        let mut spelled = Vec::from_iter(wanted.flat_map(|name| self.spellings(file, name)));
+        let respelled = self.respelled(file);
+        let mut spelled = Vec::from_iter(wanted.flat_map(|name| match respelled.get(name) {
+            Some(&stored) => vec![stored],
+            None => self.spellings(file, name),
+        }));
         let mut seen = HashSet::new();
-        spelled.retain(|name| self.listing.spec.aliases.is_empty() || seen.insert(*name));
+        spelled.retain(|name| seen.insert(*name));
         for name in spelled.into_iter().chain(all.into_iter().flatten()) {
             let is_stored = file.columns.iter().any(|column| column == name);
             match file.found.partitions.iter().find(|(partition, _)| partition == name) {
@@ -482,7 +517,12 @@ impl Files {
             Content::Delimited { layout, .. } => {
                 let range = byte_range(split, file)?;
                 let lines = file.lines(&handle, range.clone())?.with_rejects(rejects);
-                csv::open(split, layout.records(lines, &range)?, &file.columns, &stored)?
+                if self.wanted.is_none() && stored.iter().any(|name| text::is_garbled(name)) {
+                    return Err(Error::file(file.path(), text::not_utf8("the header")));
+                }
+                let mut records = layout.records(lines, &range)?;
+                records.skips_empty_rows = self.skips_empty_rows(file);
+                csv::open(split, records, &file.columns, &stored, &self.binary)?
             }
             Content::Libfm => {
                 let lines = file.lines(&handle, byte_range(split, file)?)?.with_rejects(rejects);
@@ -490,10 +530,16 @@ impl Files {
             }
         };
         let listing = self.listing.clone();
+        let notation = self.notation(file);
+        let respelled = self.respelled(file).into_iter();
+        let respelled =
+            respelled.map(|(name, stored)| (name.into(), vec![stored.into()])).collect();
         Ok(Box::new(with_constants(reader, split, &constant).map(move |chunk| {
             let Chunk { batch, rows } = chunk?;
-            let batch = aliases::merge(listing.files[index].path(), &listing.spec.aliases, batch)?;
-            Ok(Chunk { batch, rows })
+            let path = listing.files[index].path();
+            let batch = aliases::merge(path, &listing.spec.aliases, batch)?;
+            let batch = aliases::merge(path, &respelled, batch)?;
+            Ok(Chunk { batch: spelling::attach(path, notation, batch)?, rows })
         })))
     }
 
@@ -632,6 +678,7 @@ impl Dataset for Files {
             _ => false,
         });
         present.extend(Vec::from_iter(unseen));
+        present.extend(self.respelled(file).into_keys());
         for name in self.listing.spec.aliases.keys() {
             if !present.contains(&name.as_str()) && self.is_renamed(file, name) {
                 present.push(name);

@@ -12,6 +12,7 @@ use crate::source::discover::Found;
 use crate::source::format::Compression;
 use crate::source::storage;
 use crate::source::survey::{Content, DataFile};
+use crate::source::text::TextForm;
 
 /// The number of datasets whose files an inventory remembers.
 const DATASETS_MAX: u8 = 4;
@@ -33,6 +34,8 @@ pub struct Inventory {
 struct Facts {
     content: Content,
     compression: Option<Compression>,
+    #[serde(default)]
+    text: TextForm,
     rows: u64,
     exact: bool,
     hash: u64,
@@ -85,12 +88,13 @@ impl Inventory {
 
     pub(super) fn get(&self, stamp: u64, found: &Found) -> Option<DataFile> {
         let (columns, facts) = self.files.get(&stamp)?.clone();
-        let Facts { content, compression, rows, exact, hash, .. } = facts;
+        let Facts { content, compression, text, rows, exact, hash, .. } = facts;
         let found = found.clone();
         Some(DataFile {
             found,
             content,
             compression,
+            text,
             columns,
             rows,
             exact,
@@ -100,10 +104,10 @@ impl Inventory {
     }
 
     pub(super) fn insert(&mut self, stamp: u64, file: DataFile) {
-        let DataFile { content, compression, columns, rows, exact, hash, .. } = file;
+        let DataFile { content, compression, text, columns, rows, exact, hash, .. } = file;
         self.columns.insert(columns.clone());
         let columns = self.columns.get(&columns).unwrap_or(&columns).clone();
-        let facts = Facts { content, compression, rows, exact, hash, age: 0 };
+        let facts = Facts { content, compression, text, rows, exact, hash, age: 0 };
         self.files.insert(stamp, (columns, facts));
     }
 

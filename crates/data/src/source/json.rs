@@ -6,7 +6,7 @@ use std::fmt;
 use serde::de::{Deserializer as _, Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::source::record::{Record, Value};
+use crate::source::record::{Record, Value, into_owned};
 
 const DEPTH_MAX: usize = 64;
 
@@ -14,10 +14,37 @@ const DEPTH_MAX: usize = 64;
 pub(crate) fn parse(text: &[u8]) -> Result<Record<'_>, String> {
     let invalid = |cause: &dyn fmt::Display| format!("not a valid JSON object ({cause})");
     let text = std::str::from_utf8(text).map_err(|error| invalid(&error))?;
-    object(text, 0).map_err(|error| match text.contains(": NaN") {
-        true => invalid(&format_args!("{error}; JSON has no NaN, so write null")),
-        false => invalid(&error),
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    object(text, 0).or_else(|error| {
+        let strict = without_bare_words(text).ok_or_else(|| invalid(&error))?;
+        object(&strict, 0).map(into_owned).map_err(|error| invalid(&error))
     })
+}
+
+/// Replaces the words that Python's `json` writes for floats, if there are any outside of strings.
+fn without_bare_words(text: &str) -> Option<String> {
+    const WORDS: [(&str, &str); 3] =
+        [("NaN", "null"), ("Infinity", "\"inf\""), ("-Infinity", "\"-inf\"")];
+    let mut strict = String::new();
+    let mut copied = 0;
+    let mut is_quoted = false;
+    let mut bytes = text.bytes().enumerate();
+    while let Some((at, byte)) = bytes.next() {
+        match byte {
+            b'"' => is_quoted = !is_quoted,
+            b'\\' => _ = bytes.next(),
+            b'N' | b'I' | b'-' if !is_quoted && at >= copied => {
+                if let Some((word, value)) =
+                    WORDS.iter().find(|pair| text[at..].starts_with(pair.0))
+                {
+                    strict.extend([&text[copied..at], *value]);
+                    copied = at + word.len();
+                }
+            }
+            _ => {}
+        }
+    }
+    (copied > 0).then(|| strict + &text[copied..])
 }
 
 fn object(text: &str, depth: usize) -> serde_json::Result<Record<'_>> {

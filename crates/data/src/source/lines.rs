@@ -11,10 +11,13 @@ use parking_lot::Mutex;
 use crate::source::avro_file::{self, AvroFile};
 use crate::source::format::Compression;
 use crate::source::storage::{Handle, Storage};
+use crate::source::text::TextForm;
 
 const BUFFER_BYTES: usize = 128 << 10;
 /// Maximum length of a row. A longer one suggests that the file is not tabular text.
 const ROW_BYTES_MAX: usize = 16 << 20;
+/// The bytes at the start of a file that show its line ends and its header.
+pub(crate) const HEAD_BYTES: usize = 64 << 10;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// How far beyond its range a reader prefetches, for the end of the last line.
 pub(crate) const OVERHANG: u64 = 32 << 10;
@@ -49,14 +52,27 @@ impl Lines {
         compression: Option<Compression>,
         range: Range<u64>,
     ) -> Result<Self> {
+        Self::open_text(file, handle, compression, &TextForm::default(), range)
+    }
+
+    /// Like [`Lines::open`], for text of any form. Unless it [keeps its
+    /// offsets](TextForm::keeps_offsets), the range must start at 0.
+    pub(crate) fn open_text(
+        file: &str,
+        handle: &Handle,
+        compression: Option<Compression>,
+        form: &TextForm,
+        range: Range<u64>,
+    ) -> Result<Self> {
         // A line starts at `start` only if the previous byte is a newline.
         let position = range.start.saturating_sub(1);
         let mut lines = Self::open_binary(file, handle, compression, position..range.end)?;
-        let first = lines.peek()?.unwrap_or_default();
+        lines.input = form.convert(lines.input);
+        let mark = BYTE_ORDER_MARK.len();
         let skipped = match range.start {
-            0 if first.starts_with(BYTE_ORDER_MARK) => BYTE_ORDER_MARK.len(),
+            0 if lines.peek_bytes(mark)?.starts_with(BYTE_ORDER_MARK) => mark,
             0 => 0,
-            _ => first.len(),
+            _ => lines.peek()?.map_or(0, <[u8]>::len),
         };
         lines.consume(skipped, 0);
         lines.end = range.end;
@@ -137,6 +153,24 @@ impl Lines {
         Ok(&self.buffer[self.unread.clone()])
     }
 
+    /// Returns true if the next line, and most of those after it, end in a carriage return alone.
+    /// A few line feeds may be inside quotes. An error is left to the reader of the rows.
+    pub(crate) fn ends_in_return(&mut self) -> bool {
+        let first_end = |lines: &Self| {
+            let unread = &lines.buffer[lines.unread.clone()];
+            memchr::memchr2(b'\r', b'\n', unread).map(|at| (at, unread[at]))
+        };
+        while first_end(self).is_none() && self.fill().unwrap_or(false) {}
+        let Some((at, b'\r')) = first_end(self) else { return false };
+        let text = self.peek_bytes(at + HEAD_BYTES).unwrap_or_default();
+        let text = text.get(at..text.len().min(at + HEAD_BYTES)).unwrap_or_default();
+        let is_alone = |at: usize| !matches!(text.get(at + 1), Some(b'\r' | b'\n'));
+        let first_run = text.iter().take_while(|byte| **byte == b'\r').count();
+        text.get(first_run) != Some(&b'\n')
+            && memchr::memchr_iter(b'\r', text).filter(|at| is_alone(*at)).count()
+                > memchr::memchr_iter(b'\n', text).count()
+    }
+
     /// Returns all complete lines that are in the buffer, also those beyond the range.
     pub(crate) fn buffered(&self) -> &[u8] {
         let unread = &self.buffer[self.unread.clone()];
@@ -206,7 +240,9 @@ pub(crate) fn count_before(file: &str, start: u64) -> Result<u64> {
     if handle.read(0..avro_file::MAGIC.len() as u64).is_ok_and(|head| head == avro_file::MAGIC) {
         return AvroFile::open(file, &handle, 0..start)?.count();
     }
-    let mut lines = Lines::open(file, &handle, None, 0..start)?;
+    let mut form = TextForm::default();
+    form.ends_in_return = Lines::open(file, &handle, None, 0..start)?.ends_in_return();
+    let mut lines = Lines::open_text(file, &handle, None, &form, 0..start)?;
     while lines.next()?.is_some() {}
     Ok(lines.number)
 }

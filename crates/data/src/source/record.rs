@@ -92,6 +92,22 @@ impl<'a> Value<'a> {
     }
 }
 
+/// Copies the text that a record has borrowed.
+pub(crate) fn into_owned(record: Record) -> Record<'static> {
+    fn owned(value: Value) -> Value<'static> {
+        match value {
+            Value::Null => Value::Null,
+            Value::Text(text) => Value::Text(text.into_owned().into()),
+            Value::Integer(x) => Value::Integer(x),
+            Value::Float(x) => Value::Float(x),
+            Value::List(items) => Value::List(items.into_iter().map(owned).collect()),
+            Value::Object(entries) => Value::Object(into_owned(entries)),
+            Value::Vector(parts) => Value::Vector(parts.into_iter().map(owned).collect()),
+        }
+    }
+    record.into_iter().map(|(key, value)| (key.into_owned().into(), owned(value))).collect()
+}
+
 fn field<'a>(entries: &[(Cow<'a, [u8]>, Value<'a>)], name: &[u8]) -> Value<'a> {
     if let Some((_, value)) = entries.iter().rfind(|(key, _)| **key == *name) {
         return value.clone();

@@ -6,7 +6,7 @@ use downpour_features::{Chunk, Error, Format, Result, Split};
 
 use crate::source::lines::Lines;
 use crate::source::record::{Decoded, Outline, Projection, Record, Value};
-use crate::source::{json, split, tfrecord};
+use crate::source::{json, split, text, tfrecord};
 use crate::{BatchReader, CHUNK_BYTES_MAX, CHUNK_ROWS_MAX, row_in_file};
 
 pub(crate) struct RecordFile {
@@ -93,7 +93,10 @@ impl RecordFile {
     fn parse<'a>(&self, row: usize, bytes: &'a [u8]) -> Result<Option<Record<'a>>> {
         let record = match self.format {
             Format::Tfrecord => tfrecord::parse(bytes),
-            _ => json::parse(bytes).map_err(|reason| reason + "; write one object per line"),
+            _ => json::parse(bytes).map_err(|reason| match std::str::from_utf8(bytes) {
+                Ok(_) if !bytes.contains(&0) => reason + "; write one object per line",
+                _ => text::not_utf8("the line"),
+            }),
         };
         record.map(Some).or_else(|reason| self.reject(row, reason).map(|()| None))
     }

@@ -11,9 +11,11 @@ use crate::source::avro_file::AvroFile;
 use crate::source::dialect::{Dialect, Records};
 use crate::source::discover::Found;
 use crate::source::format::{Compression, FileName};
+use crate::source::header::Wanted;
 use crate::source::lines::{Lines, OVERHANG, Rejects};
 use crate::source::record_file::RecordFile;
 use crate::source::storage::{Handle, Storage, file_name};
+use crate::source::text::{self, TextForm};
 use crate::source::{csv, libfm, parquet};
 
 /// Number of bytes that the fingerprint covers at each end of a file.
@@ -24,6 +26,7 @@ pub(crate) struct DataFile {
     pub(crate) found: Found,
     pub(crate) content: Content,
     pub(crate) compression: Option<Compression>,
+    pub(crate) text: TextForm,
     /// The names of the stored columns. Without a schema or header, those of the first rows.
     pub(crate) columns: Arc<[String]>,
     /// Number of rows. It is an estimate unless `exact` is set.
@@ -74,6 +77,8 @@ fn read_names<'de, D: serde::Deserializer<'de>>(
 pub(crate) struct Survey<'a> {
     pub(crate) storage: &'a Storage,
     pub(crate) spec: &'a FileSpec,
+    /// The columns by which the header of a delimited file is found.
+    pub(crate) wanted: &'a Wanted,
     /// Number of bytes to parse at the start of a text file.
     pub(crate) sample_bytes: u64,
     /// Set for the data of a prediction, whose files need not be like those that `spec` describes.
@@ -132,12 +137,19 @@ impl Survey<'_> {
             found: found.clone(),
             content: Content::Libfm,
             compression,
+            text: TextForm::default(),
             columns: Arc::default(),
             rows: 0,
             exact: true,
             is_followed: self.storage.buckets.is_followed,
             hash: found.deleted.iter().fold(mix64(hash), |hash, row| mix64(hash ^ row)),
         };
+        if !matches!(format, Format::Parquet | Format::Avro | Format::Tfrecord) {
+            file.text = TextForm::declared(self.spec);
+            let mut lines = self.sample(&file, &handle)?;
+            text::refuse_utf16(path, lines.peek_bytes(2)?)?;
+            file.text.ends_in_return = lines.ends_in_return();
+        }
         match (format, self.with_header(&file, &handle, [Some(format), name.format])) {
             (Format::Parquet, _) => self.parquet(&mut file, &handle)?,
             (_, Some((format, spec))) => self.delimited(&mut file, &handle, format, &spec)?,
@@ -162,10 +174,11 @@ impl Survey<'_> {
         let expected = self.expected.filter(|_| formats[0] != Some(Format::Parquet))?;
         let is_listed = !self.spec.columns.is_empty();
         // A number is more likely a value than a name.
-        let names = Vec::from_iter(expected.inputs.iter().filter(|&name| {
+        let names = expected.inputs.iter().copied().filter(|name| {
             file.found.partitions.iter().all(|partition| partition.0 != *name)
                 && !(is_listed && name.parse::<f64>().is_ok())
-        }));
+        });
+        let names = Wanted::new(names, self.spec);
         let renames = is_listed && self.spec.header == Some(true);
         let needed = match (renames, expected.partial) {
             (true, _) => names.len().max(1),
@@ -180,11 +193,13 @@ impl Survey<'_> {
                 let header = Some(true);
                 let spec = FileSpec { columns, header, delimiter, ..self.spec.clone() };
                 let dialect = Dialect::new(&spec, format, file.path());
-                let (_, first) =
-                    csv::Layout::read(self.sample(file, handle).ok()?, dialect, &spec, &[]).ok()?;
-                let found =
-                    names.iter().filter(|&&name| first.iter().any(|field| field == name)).count();
-                (found >= needed).then_some((format, spec))
+                let lines = self.sample(file, handle).ok()?;
+                let (layout, first) =
+                    csv::Layout::read(lines, dialect, &spec, self.wanted, &[]).ok()?;
+                // Where the columns are listed, the lines above would be rows.
+                let needed =
+                    if is_listed && !layout.has_no_title() { names.len().max(2) } else { needed };
+                (names.count_in(&first) >= needed).then_some((format, spec))
             },
         )
     }
@@ -221,7 +236,7 @@ impl Survey<'_> {
         let dialect = Dialect::new(spec, format, file.path());
         let labels = self.expected.map_or(&[][..], |expected| expected.labels);
         let (mut layout, columns) =
-            csv::Layout::read(self.sample(file, handle)?, dialect, spec, labels)?;
+            csv::Layout::read(self.sample(file, handle)?, dialect, spec, self.wanted, labels)?;
         let mut records = layout.records(self.sample(file, handle)?, &(0..u64::MAX))?;
         // The reader reports a malformed row when it gets there.
         records.lines.rejects = Some(Rejects::default());
@@ -349,7 +364,7 @@ impl DataFile {
     }
 
     pub(crate) fn lines(&self, handle: &Handle, range: Range<u64>) -> Result<Lines> {
-        let lines = Lines::open(self.path(), handle, self.compression, range)?;
+        let lines = Lines::open_text(self.path(), handle, self.compression, &self.text, range)?;
         Ok(lines.with_rejects(self.is_followed.then(Rejects::default)))
     }
 
@@ -360,8 +375,10 @@ impl DataFile {
         format: Format,
         range: Range<u64>,
     ) -> Result<RecordFile> {
-        let open = if format == Format::Tfrecord { Lines::open_binary } else { Lines::open };
-        let lines = open(self.path(), handle, self.compression, range)?;
+        let lines = match format {
+            Format::Tfrecord => Lines::open_binary(self.path(), handle, self.compression, range)?,
+            _ => self.lines(handle, range)?,
+        };
         let lines = lines.with_rejects(self.is_followed.then(Rejects::default));
         Ok(RecordFile { split, format, lines })
     }
@@ -374,6 +391,7 @@ impl DataFile {
     /// Returns true if a reader can start at any byte. TFRecord has no markers between records.
     pub(crate) fn is_splittable(&self) -> bool {
         self.compression.is_none()
+            && self.text.keeps_offsets()
             && !matches!(self.content, Content::Records { format: Format::Tfrecord, .. })
     }
 

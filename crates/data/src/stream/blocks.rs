@@ -7,6 +7,7 @@ use arrow_array::RecordBatch;
 use arrow_schema::DataType;
 use downpour_features::encode::lists::ListId;
 use downpour_features::encode::malformed::reason_to_skip;
+use downpour_features::encode::notation::Notation;
 use downpour_features::{Chunk, Encoded, Encoder, Error, Result, Schema, Split, did_you_mean};
 use foldhash::HashMap;
 use parquet::arrow::ArrowWriter;
@@ -224,6 +225,7 @@ pub(super) fn sample(path: &str, records: Vec<Records>, schema: &Schema) -> Resu
         return Err(Error::file(path, format!("all {warning}")));
     }
     let mut found = Vec::new();
+    let mut notations = std::collections::HashMap::new();
     for group in groups {
         let write = || {
             let mut writer = ArrowWriter::try_new(Vec::new(), group[0].schema(), None)?;
@@ -232,9 +234,12 @@ pub(super) fn sample(path: &str, records: Vec<Records>, schema: &Schema) -> Resu
         };
         let bytes = write().map_err(|error| Error::file(path, error))?;
         let name = format!("{path} (sample {})", found.len() + 1);
+        let notation = group[0].schema_ref().fields().first().and_then(|field| Notation::of(field));
+        notations.extend(notation.map(|notation| (name.clone(), notation)));
         found.push(Found::plain(Object::of_frame(&name, bytes.into()), Vec::new()));
     }
-    Files::of_found(&Storage::default(), &found, schema, warning)
+    let files = Files::of_found(&Storage::default(), &found, schema, warning)?;
+    Ok(files.map(|files| files.with_notations(notations)))
 }
 
 /// Removes the columns with Avro unions of several types, which neither Parquet nor a schema takes.

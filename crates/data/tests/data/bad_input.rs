@@ -49,7 +49,9 @@ fn label_may_be_missing_beside_another_or_if_optional() {
     assert_eq!(read("1,\n,yes\n", "", ""), "[1.0, NaN, NaN, 1.0]");
     assert_eq!(read(",\n", optional, optional), "[NaN, NaN]");
     assert!(read("1,\n", "", required).contains("row 2, column \"b\": the label is missing"));
-    assert!(read("1,\n,\n", optional, "").contains("row 3, column \"b\": all labels are missing"));
+    assert!(
+        read("1,\nNaN,\n", optional, "").contains("row 3, column \"b\": all labels are missing")
+    );
 }
 
 #[test]

@@ -183,7 +183,7 @@ fn invalid_schema_is_rejected_with_reason() {
         ("dim = 4\n[[key]]\ndim = 2", "a [[key]] names no column"),
         ("dim = 0\n[[key]]\ncolumn = \"a\"", "dim 0 must be between 1 and 65536"),
         ("dim = 4\n[[key]]\ncolumns = \"C9..C1\"", "column range \"C9..C1\""),
-        ("dim = 4\n[[key]]\ncolumns = \"C1..D4\"", "column range \"C1..D4\""),
+        ("dim = 4\n[[key]]\ncolumns = \"C1..C999999\"", "column range \"C1..C999999\""),
         ("dim = 4\n[[key]]\ncolumns = [\"a\", \"a\"]", "duplicate feature name \"a\""),
         (
             "dim = 4\n[[key]]\ncolumn = \"a\"\npool = \"padded\"",

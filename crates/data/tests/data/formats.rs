@@ -99,11 +99,12 @@ fn truncated_files_and_other_codecs_are_errors() {
 
 #[test]
 fn json_values_are_read_exactly_whatever_their_shape() {
-    let cases: [(&str, &[u64]); 9] = [
+    let cases: [(&str, &[u64]); 10] = [
         ("18446744073709551615", &[u64::MAX]),
         ("[1e3, null, \"12\", 4.0]", &[1000, 12, 4]),
         ("null", &[]),
         ("\"NaN\"", &[]),
+        ("NaN", &[]),
         (r#"{"7": 0.5}"#, &[7]),
         (r#"{"type": 1, "values": [0, 2]}"#, &[1]),
         (r#"{"type": 0, "size": 5, "indices": [3], "values": [2]}"#, &[3]),
@@ -118,11 +119,11 @@ fn json_values_are_read_exactly_whatever_their_shape() {
     for (line, expected) in [
         (r#"{"a": 1.5}"#, "not a 64-bit integer"),
         (r#"{"a": 9007199254740993.0}"#, "may have lost digits"),
-        (r#"{"a": NaN}"#, "write null"),
+        (r#"{"a": NaNs}"#, "not a valid JSON object"),
         (r#"{"a": [[1]]}"#, "nested lists"),
         (r#"[{"a": 1}]"#, "one object per line"),
         (r#"{"a": 1}{"a": 2}"#, "one object per line"),
-        (r#"{"A": 1}"#, "did you mean \"A\""),
+        (r#"{"aa": 1}"#, "did you mean \"aa\""),
         ("{}", "no fields"),
     ] {
         let error = message(text("a.json", line, RAW));

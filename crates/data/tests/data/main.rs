@@ -6,6 +6,7 @@ mod cases;
 mod features;
 mod folders;
 mod formats;
+mod forms;
 mod generate;
 mod hash;
 mod inputs;

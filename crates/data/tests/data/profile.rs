@@ -266,3 +266,20 @@ fn table_keys_are_those_of_the_encoder() {
     writeln!(text, "1,1,many").unwrap();
     assert!(message(count(&text)).contains("row 602, column \"x\""));
 }
+
+#[test]
+fn the_id_of_a_query_is_the_group_and_never_a_key() {
+    let dir = TestDir::new();
+    let read = |query: fn(u64) -> u64| {
+        let row = |i| format!("{},{},i{},{}.5,{}", i % 3, query(i), i % 7, i % 50, i % 4);
+        let text = csv("grade,QueryID,item,price..usd.,x1..x3", 400, row);
+        suggest(&[&dir.file("a.csv", text)], &["grade"]).1
+    };
+    let adjacent = read(|row| row / 8);
+    assert_eq!(adjacent.spec().group.as_deref(), Some("QueryID"));
+    assert_eq!(adjacent.labels()[0].objective, Some(Objective::Listwise));
+    assert_eq!(adjacent.numbers()[0].column, "price..usd.");
+    let scattered = read(|row| row / 8 % 49);
+    assert_eq!(scattered.spec().group, None);
+    assert_eq!([tables(&adjacent), tables(&scattered)], [["item"]; 2]);
+}

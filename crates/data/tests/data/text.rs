@@ -193,7 +193,7 @@ fn ambiguous_quotes_and_headers_are_errors() {
         ("x.csv", "columns = ['a', 'b']\nheader = true", "c,a\n1,2\n", "in another position"),
         ("x.csv", "", "1,2\n3,4\n", "`[file] columns`"),
         ("x.csv", "columns = ['aa']", "1\n", "did you mean \"aa\"?"),
-        ("x.csv", "", "a;b\n1;2\n", "set `delimiter`"),
+        ("x.csv", "", "a:b\n1:2\n", "set `delimiter`"),
     ] {
         let error = message(text(name, content, &format!("{KEY}[file]\n{options}")));
         assert!(error.contains(expected), "{error}");

@@ -49,6 +49,9 @@ pub struct InputProfile {
     profile: Profile,
     /// For each feature, its most frequent keys in ascending order.
     known_keys: Vec<Vec<u64>>,
+    /// The fingerprint of the files that the period is from. `None` for a stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<u64>,
 }
 
 impl InputProfile {
@@ -72,7 +75,8 @@ impl InputProfile {
             known_keys.push(known);
         }
         let tally = count(&profile, period, &[]);
-        Self { created: now, profile: profile.with_tally(tally, rows.rows() as f64), known_keys }
+        let profile = profile.with_tally(tally, rows.rows() as f64);
+        Self { created: now, profile, known_keys, files: None }
     }
 
     /// Returns true if this is a profile of the inputs and labels of `schema`.

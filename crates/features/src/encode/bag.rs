@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use crate::encode::column::{Column, Fault, RowFault, Scratch, key_of, parse_number};
+use crate::encode::column::{Column, Fault, RowFault, Scratch, key_of};
 use crate::encode::narrow;
+use crate::encode::notation::Notation;
 use crate::encode::rules::Rules;
 use crate::{Keep, Keys, Salt};
 
@@ -19,6 +20,8 @@ pub(super) struct Bag<'a> {
     pub(super) salt: Option<&'a Salt>,
     pub(super) keys_max: usize,
     pub(super) keep: Keep,
+    /// Whether the keys are taken from the end of each list.
+    pub(super) backward: bool,
     pub(super) rules: &'a Rules,
 }
 
@@ -77,7 +80,7 @@ impl Bag<'_> {
                 self.push(0..items.len(), out, |at| {
                     let key = items[at].key(self.rules, salt, scratch)?;
                     self.weighted(key, |_| match weights[at] {
-                        Part::Text(text) => parse_number(text).map(Some),
+                        Part::Text(text, notation) => notation.number(text).map(Some),
                         Part::Value(column, row) => column.number(row),
                     })
                 })
@@ -147,7 +150,7 @@ impl Bag<'_> {
         mut item: impl FnMut(usize) -> Item,
     ) -> Result<(), Fault> {
         let start = out.keys.len();
-        let backward = self.keep == Keep::Last;
+        let backward = self.backward;
         while out.keys.len() - start < self.keys_max
             && let Some(at) = if backward { range.next_back() } else { range.next() }
         {
@@ -159,7 +162,7 @@ impl Bag<'_> {
             }
             out.keys.push(key);
         }
-        if backward {
+        if self.keep == Keep::Last {
             out.keys[start..].reverse();
             out.weights.get_mut(start..).unwrap_or_default().reverse();
         }
@@ -200,7 +203,7 @@ fn same_count(keys: usize, weights: usize) -> Result<(), Fault> {
 /// One value of a list, or of a text that has a separator.
 #[derive(Clone, Copy)]
 pub(super) enum Part<'c, 'a> {
-    Text(&'a [u8]),
+    Text(&'a [u8], Notation),
     /// A row of a column that is not text.
     Value(&'c Column<'a>, usize),
 }
@@ -215,7 +218,7 @@ impl Part<'_, '_> {
         scratch: &mut Scratch,
     ) -> Result<Option<u64>, Fault> {
         match self {
-            Self::Text(text) => {
+            Self::Text(text, _) => {
                 let text = rules.text(text, &mut scratch.text)?;
                 text.map(|text| key_of(text, salt)).transpose()
             }
@@ -242,9 +245,9 @@ pub(super) fn split<'c, 'a>(
             continue;
         };
         while let Some(at) = memchr::memmem::find(text, separator.as_bytes()) {
-            parts.push(Part::Text(&text[..at]));
+            parts.push(Part::Text(&text[..at], values.notation()));
             text = &text[at + separator.len()..];
         }
-        parts.push(Part::Text(text));
+        parts.push(Part::Text(text, values.notation()));
     }
 }

@@ -200,7 +200,9 @@ impl Moment {
         range.contains(&self.seconds)
     }
 
-    pub(crate) fn number(self) -> f64 {
+    /// Returns the seconds since 1970, or since midnight.
+    #[must_use]
+    pub fn number(self) -> f64 {
         self.seconds as f64 + self.nanos as f64 / SECOND_NS as f64
     }
 

@@ -14,6 +14,7 @@ use arrow_array::types::{ArrowPrimitiveType, Float16Type};
 use arrow_buffer::{NullBuffer, i256};
 
 use crate::encode::canonical::{self, Moment, SECOND_NS};
+use crate::encode::notation::Notation;
 use crate::encode::rules::Rules;
 use crate::{Keys, Salt};
 
@@ -35,6 +36,7 @@ pub struct Column<'a> {
     nulls: Option<&'a NullBuffer>,
     values: Values<'a>,
     rules: &'a Rules,
+    notation: Notation,
 }
 
 enum Values<'a> {
@@ -176,6 +178,12 @@ impl<'a> Column<'a> {
         if self.is_null(i) { 0..0 } else { offsets[i]..offsets[i + 1] }
     }
 
+    /// Returns how the column's file writes numbers and dates.
+    #[inline]
+    pub fn notation(&self) -> Notation {
+        self.notation
+    }
+
     pub fn is_list(&self) -> bool {
         matches!(self.values, Values::List { .. })
     }
@@ -313,9 +321,12 @@ impl<'a> Column<'a> {
             Values::Text(text) => {
                 let Some(text) = self.rules.present(text.get(i)) else { return Ok(None) };
                 match parse_float(text) {
-                    Some(number) => (number, Width::Double),
-                    None if self.rules.is_missing(text) => return Ok(None),
-                    None => return parse_number(text).map(Some),
+                    Some(number) if self.notation.trusts_points() => (number, Width::Double),
+                    _ if self.rules.is_missing(text) => return Ok(None),
+                    plain => match self.notation.decimal(text).transpose()?.or(plain) {
+                        Some(number) => (number, Width::Double),
+                        None => return self.notation.number(text).map(Some),
+                    },
                 }
             }
             Values::Signed(values) => (values[i] as f64, Width::Double),
@@ -554,16 +565,8 @@ fn short_integer(text: &[u8]) -> Option<f64> {
     Some(if digits.len() < text.len() { -value } else { value })
 }
 
-fn parse_float(text: &[u8]) -> Option<f64> {
+pub(super) fn parse_float(text: &[u8]) -> Option<f64> {
     short_integer(text).or_else(|| std::str::from_utf8(text.trim_ascii()).ok()?.parse().ok())
-}
-
-/// Parses text as a number, ignoring surrounding whitespace.
-pub(crate) fn parse_number(text: &[u8]) -> Result<f64, Fault> {
-    let other = || canonical::number(text.trim_ascii());
-    parse_float(text)
-        .or_else(other)
-        .ok_or_else(|| format!("{} is not a number{NOT_A_NUMBER_FIX}", show(text)))
 }
 
 /// Converts a float to an integer. pandas writes integer columns with missing values as floats.

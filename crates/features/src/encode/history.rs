@@ -3,7 +3,8 @@
 use std::ops::Range;
 
 use super::bag::{Part, split};
-use super::column::{Column, Fault, Scratch, parse_number, time_of};
+use super::column::{Column, Fault, Scratch, time_of};
+use super::notation::Notation;
 use super::rules::Rules;
 use super::{Rows, narrow};
 use crate::pool::PADDING_KEY;
@@ -18,6 +19,9 @@ struct Items<'h> {
     positions: Vec<usize>,
     /// The length of each row's list before it was cut, or `None` if it is null.
     lengths: Vec<Option<usize>>,
+    /// For each row, the position of the item that is farthest from the kept ones, if one was cut
+    /// off and the history has checked times. It shows the order of a list of which one item stays.
+    farthest: Vec<Option<usize>>,
     /// Whether the last key of each row goes to a [target](crate::KeySpec::last_of).
     has_target: bool,
 }
@@ -69,7 +73,7 @@ impl Rows<'_> {
     pub(super) fn history(&self, index: usize, out: &mut Encoded) -> Result<()> {
         let schema = &self.encoder.schema;
         let target = schema.target.filter(|target| target.list == index);
-        let items = self.items(&schema.features()[index], target.is_some())?;
+        let items = self.items(index, target.is_some())?;
         match target {
             Some(target) => target.split(&items.keys, &mut out.features),
             None => out.features[index].extend(&items.keys, 0..self.count()),
@@ -92,20 +96,26 @@ impl Rows<'_> {
         Ok(())
     }
 
-    fn items<'h>(&self, feature: &'h Feature, has_target: bool) -> Result<Items<'h>> {
+    fn items(&self, index: usize, has_target: bool) -> Result<Items<'_>> {
+        let schema = &self.encoder.schema;
+        let feature = &schema.features()[index];
+        let is_checked = schema.parallel().iter().any(|parallel| {
+            parallel.history == index && schema.time_units().contains_key(&parallel.name)
+        });
         let Source::Column { column, hash, separator, .. } = &feature.source else {
             unreachable!("the schema accepts only a [[key]] as a history")
         };
         let values = self.column(column)?;
         let rules = self.encoder.rules(column);
         let length_max = feature.max_len.unwrap_or(1) as usize + usize::from(has_target);
-        let backward = feature.keep == Keep::Last;
+        let backward = feature.keeps_stored_end();
         let mut items = Items {
             column,
             separator: separator.as_deref(),
             keys: Keys::default(),
             positions: Vec::new(),
             lengths: Vec::with_capacity(self.count()),
+            farthest: Vec::with_capacity(self.count()),
             has_target,
         };
         let mut parts = Vec::new();
@@ -123,7 +133,15 @@ impl Rows<'_> {
                     items.positions.push(at);
                 }
             }
-            if backward {
+            let is_item = |at: &usize| {
+                matches!(parts[*at].key(rules, hash.as_ref(), &mut scratch), Ok(Some(_)))
+            };
+            items.farthest.push(match (is_checked, backward) {
+                (false, _) => None,
+                (true, true) => remaining.find(is_item),
+                (true, false) => remaining.rfind(is_item),
+            });
+            if feature.keep == Keep::Last {
                 items.keys.keys[start..].reverse();
                 items.positions[start..].reverse();
             }
@@ -132,12 +150,12 @@ impl Rows<'_> {
         Ok(items)
     }
 
-    /// Calls `each` with every row, and with the values of `column` at its kept items.
+    /// Calls `each` with every row, the values of `column` at its kept items, and all its values.
     fn each_aligned(
         &self,
         column: &str,
         items: &Items,
-        mut each: impl FnMut(usize, &[Part]) -> std::result::Result<(), Fault>,
+        mut each: impl FnMut(usize, &[Part], &[Part]) -> std::result::Result<(), Fault>,
     ) -> Result<()> {
         let values = self.column(column)?;
         let mut parts = Vec::new();
@@ -147,8 +165,9 @@ impl Rows<'_> {
             items.check_length(row, length).map_err(self.fault(row, column))?;
             let positions = items.positions[items.range(row)].iter();
             aligned.clear();
-            aligned.extend(positions.map(|&at| parts.get(at).copied().unwrap_or(Part::Text(b""))));
-            each(row, &aligned).map_err(self.fault(row, column))?;
+            let absent = Part::Text(b"", Notation::PLAIN);
+            aligned.extend(positions.map(|&at| parts.get(at).copied().unwrap_or(absent)));
+            each(row, &aligned, &parts).map_err(self.fault(row, column))?;
         }
         Ok(())
     }
@@ -159,7 +178,7 @@ impl Rows<'_> {
         };
         let rules = self.encoder.rules(column);
         let mut scratch = Scratch::default();
-        self.each_aligned(column, items, |row, parts| {
+        self.each_aligned(column, items, |row, parts, _| {
             for part in &parts[..items.history_len(row)] {
                 out.keys.push(part.key(rules, hash.as_ref(), &mut scratch)?.unwrap_or(PADDING_KEY));
             }
@@ -172,7 +191,7 @@ impl Rows<'_> {
         let rules = self.encoder.rules(&parallel.column);
         let (_, width) = self.encoder.schema.parallel_widths();
         let start = out.rows() * width + parallel.span.start;
-        self.each_aligned(&parallel.column, items, |row, parts| {
+        self.each_aligned(&parallel.column, items, |row, parts, _| {
             let floats = &mut out.parallel_floats[start + row * width..][..items.history_len(row)];
             for (float, part) in floats.iter_mut().zip(parts) {
                 if let Some(number) = number(*part, rules)? {
@@ -192,14 +211,31 @@ impl Rows<'_> {
         let (width, _) = schema.parallel_widths();
         let first_row = out.rows();
         let mut scratch = Scratch::default();
-        self.each_aligned(&parallel.column, items, |row, parts| {
+        let history = &schema.features()[parallel.history];
+        let checked = schema.time_units().get(&parallel.name);
+        let mut seen = Vec::new();
+        self.each_aligned(&parallel.column, items, |row, parts, all| {
+            seen.clear();
             let times = &mut out.times[(first_row + row) * width..][..width];
             let places = parallel.span.clone().take(items.history_len(row));
             for (place, part) in places.chain(now.map(|now| now.span.start)).zip(parts) {
                 let found = time(*part, rules, parallel.unit, &mut scratch)?;
                 times[place] = found.ok_or("the time of an item is missing; give each item one")?;
+                seen.push(times[place]);
             }
-            Ok(())
+            let Some(unit) = checked else { return Ok(()) };
+            if let Some(unit) = unit {
+                seen.iter().try_for_each(|time| unit.check(*time))?;
+            }
+            // The model does not get these times, so they need not be valid.
+            let mut unused =
+                |part: &Part| time(*part, rules, parallel.unit, &mut scratch).ok().flatten();
+            let target = parts.get(seen.len()).and_then(&mut unused);
+            seen.extend(target);
+            if let Some(time) = items.farthest[row].and_then(|at| all.get(at)).and_then(unused) {
+                seen.insert(if history.keep == Keep::Last { 0 } else { seen.len() }, time);
+            }
+            check_order(&seen, history)
         })
     }
 
@@ -208,11 +244,23 @@ impl Rows<'_> {
         let values = self.column(&now.column)?;
         let (width, _) = self.encoder.schema.parallel_widths();
         let start = out.rows() * width + now.span.start;
+        let first_row = out.rows();
         let mut scratch = Scratch::default();
+        let schema = &self.encoder.schema;
+        let list = schema.list_of(now);
+        let checked = schema.time_units().get(&list.name).filter(|_| schema.checks(&[&now.column]));
         for row in 0..self.count() {
             let found = values.time(row, now.unit, &mut scratch);
             match found.map_err(self.fault(row, &now.column))? {
-                Some(found) => out.times[start + row * width] = found,
+                Some(found) => {
+                    out.times[start + row * width] = found;
+                    if let Some(unit) = checked {
+                        let times = &out.times[(first_row + row) * width + list.span.start..];
+                        let newest = times[..items.history_len(row)].last().copied();
+                        check_now(found, *unit, newest, list)
+                            .map_err(self.fault(row, &now.column))?;
+                    }
+                }
                 None if items.range(row).is_empty() => {}
                 None => {
                     let reason = "the time is missing; a row with a history needs the time at \
@@ -222,6 +270,39 @@ impl Rows<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Fails unless the `times` of a history, in the order of a batch, start with the oldest.
+fn check_order(times: &[i64], history: &Feature) -> std::result::Result<(), Fault> {
+    let Some(pair) = times.windows(2).find(|pair| pair[0] > pair[1]) else { return Ok(()) };
+    let (first, second, expected, other, change) = match history.newest_first {
+        false => (pair[0], pair[1], "oldest", "newest", "set `newest_first = true` in"),
+        true => (pair[1], pair[0], "newest", "oldest", "remove `newest_first` from"),
+    };
+    Err(format!(
+        "the time {first} comes before {second}, but the {expected} event must come first; sort the \
+         list. If the training data has the {other} first, {change} the [[key]] {:?}, and if its \
+         order means nothing, give this [[column]] `check = false`",
+        history.name
+    ))
+}
+
+/// Fails if the time of a row is in another `unit`, or before the `newest` time of its `list`.
+fn check_now(
+    now: i64,
+    unit: Option<TimeUnit>,
+    newest: Option<i64>,
+    list: &Parallel,
+) -> std::result::Result<(), Fault> {
+    unit.map_or(Ok(()), |unit| unit.check(now))?;
+    match newest {
+        Some(newest) if newest > now => Err(format!(
+            "{:?} has an event at {newest}, which is after this time, {now}; leave later events \
+             out of the history. If they are known in advance, give this [[column]] `check = false`",
+            list.column
+        )),
+        _ => Ok(()),
     }
 }
 
@@ -246,8 +327,8 @@ fn read_list<'c, 'a>(
 
 fn number(part: Part, rules: &Rules) -> std::result::Result<Option<f64>, Fault> {
     match part {
-        Part::Text(text) if rules.is_missing(text) => Ok(None),
-        Part::Text(text) => parse_number(text).map(Some),
+        Part::Text(text, _) if rules.is_missing(text) => Ok(None),
+        Part::Text(text, notation) => notation.number(text).map(Some),
         Part::Value(column, row) => column.number(row),
     }
 }
@@ -259,7 +340,7 @@ fn time(
     scratch: &mut Scratch,
 ) -> std::result::Result<Option<i64>, Fault> {
     match part {
-        Part::Text(text) => time_of(rules.text(text, &mut scratch.text), unit),
+        Part::Text(text, notation) => time_of(rules.text(text, &mut scratch.text), unit, notation),
         Part::Value(column, row) => column.time(row, unit, scratch),
     }
 }

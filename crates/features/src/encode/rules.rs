@@ -1,19 +1,27 @@
 //! The settings of a schema that decide how single values are read.
 
+use crate::DateOrder;
 use crate::encode::canonical;
+use crate::encode::notation::Notation;
 
-/// The words that mean "no value".
+/// The words that mean "no value", and the notation of values that come without one.
 #[derive(Clone, Debug)]
 pub struct Rules {
     pub(crate) missing: Words,
+    pub(crate) notation: Notation,
 }
 
 /// The rules without missing-value words, for weights and vectors.
-pub static PLAIN: Rules = Rules { missing: Words { texts: Vec::new(), numbers: Vec::new() } };
+pub static PLAIN: Rules =
+    Rules { missing: Words { texts: Vec::new(), numbers: Vec::new() }, notation: Notation::PLAIN };
 
 impl Rules {
     pub fn new(missing: &[String]) -> Self {
-        Self { missing: Words::new(missing) }
+        Self { missing: Words::new(missing), notation: Notation::PLAIN }
+    }
+
+    pub(crate) fn with_date_order(self, date_order: Option<DateOrder>) -> Self {
+        Self { notation: Notation { date_order, ..self.notation }, ..self }
     }
 
     /// Returns the bytes to hash for `text`, or `None` if it is missing.

@@ -8,6 +8,7 @@ mod sampling;
 mod selection;
 mod spec;
 mod target;
+mod times;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -21,11 +22,12 @@ pub use sampling::{SamplingCheck, SamplingRate};
 pub use selection::UnusedInputs;
 use spec::Budget;
 pub use spec::{
-    BucketSpec, ColumnSpec, Columns, CrossSpec, FileSpec, Format, Keep, KeySpec, LabelSpec,
-    NumberSpec, Pooling, Setting, Spec, StorageSpec, Transform,
+    BucketSpec, ColumnSpec, Columns, CrossSpec, DateOrder, FileSpec, Format, Keep, KeySpec,
+    LabelSpec, NumberSpec, Pooling, Setting, Spec, StorageSpec, Transform,
 };
 pub use spec::{Content, PassthroughSpec};
 pub(crate) use target::Target;
+pub use times::TimeUnits;
 
 use crate::filter::Filter;
 use crate::{Error, Result, Salt};
@@ -55,6 +57,7 @@ pub struct Schema {
     pub(crate) single_valued: BTreeSet<String>,
     /// The features for which keys without weights are an invalid value.
     pub map_features: BTreeSet<String>,
+    time_units: TimeUnits,
     unused: UnusedInputs,
     /// For training, the share of nearby records in files that may be malformed and skipped.
     pub max_malformed: Option<f64>,
@@ -73,6 +76,8 @@ pub struct Feature {
     pub max_len: Option<u32>,
     /// The end of a list that `max_len` keeps.
     pub keep: Keep,
+    /// Whether the data has each list in reverse order.
+    pub newest_first: bool,
     /// The index of the history for each of whose keys this feature has one. A missing key is
     /// then [padding](crate::pool::PADDING_KEY).
     pub along: Option<usize>,
@@ -99,6 +104,11 @@ impl Feature {
             }
             _ => self == other,
         }
+    }
+
+    /// Returns true if `max_len` keeps the end of a list as the data has it.
+    pub(crate) fn keeps_stored_end(&self) -> bool {
+        (self.keep == Keep::Last) != self.newest_first
     }
 
     /// Returns the column that has the weights of the keys.
@@ -265,7 +275,7 @@ impl Schema {
         let condition =
             condition.map_err(|problem| Error::schema(format!("`where`: {problem}")))?;
         let single_valued = BTreeSet::new();
-        let schema = Self {
+        let mut schema = Self {
             spec,
             text_columns,
             features,
@@ -280,6 +290,7 @@ impl Schema {
             condition,
             single_valued,
             map_features: BTreeSet::new(),
+            time_units: TimeUnits::new(),
             unused: UnusedInputs::default(),
             max_malformed: None,
         };
@@ -289,6 +300,7 @@ impl Schema {
             ));
         }
         schema.tables()?;
+        schema.time_units = schema.checked_times();
         Ok(schema)
     }
 
@@ -526,6 +538,7 @@ fn features(spec: &Spec, budget: &mut Budget) -> Result<Vec<Feature>> {
                 pooling,
                 max_len: key.max_len,
                 keep: key.keep,
+                newest_first: key.newest_first,
                 along: None,
                 source: Source::Column {
                     hash: (!key.raw).then(|| Salt::new(&salt)),
@@ -562,6 +575,7 @@ fn features(spec: &Spec, budget: &mut Budget) -> Result<Vec<Feature>> {
                 pooling: Pooling::Sum,
                 max_len: None,
                 keep: Keep::First,
+                newest_first: false,
                 along: None,
                 source: Source::Bucket { bucket, salt },
                 name,
@@ -593,6 +607,7 @@ fn features(spec: &Spec, budget: &mut Budget) -> Result<Vec<Feature>> {
             pooling: Pooling::Sum,
             max_len: None,
             keep: Keep::First,
+            newest_first: false,
             along: None,
             source: Source::Cross {
                 parts: parts.collect(),

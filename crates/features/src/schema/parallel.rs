@@ -42,7 +42,7 @@ pub enum ParallelKind {
 }
 
 /// The unit of times that are counted from 1970.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TimeUnit {
     #[serde(rename = "s")]
     Second,
@@ -100,7 +100,7 @@ pub(super) fn align_features(spec: &Spec, features: &mut [Feature]) -> Result<()
         if has_list_settings(run[0]) {
             return Err(Error::schema(format!(
                 "{subject} is cut and padded like {along:?}; remove its `pool`, `max_len`, \
-                 `keep`, `separator`, `weights` and `last_of`"
+                 `keep`, `newest_first`, `separator`, `weights` and `last_of`"
             )));
         }
         let index = find_history(&sections, features, &subject, along)?;
@@ -109,6 +109,7 @@ pub(super) fn align_features(spec: &Spec, features: &mut [Feature]) -> Result<()
             feature.pooling = Pooling::Padded;
             feature.max_len = history.max_len;
             feature.keep = history.keep;
+            feature.newest_first = history.newest_first;
             feature.along = Some(index);
             if let Source::Column { separator, .. } = &mut feature.source {
                 separator.clone_from(&history.separator);
@@ -131,6 +132,7 @@ fn has_list_settings(key: &KeySpec) -> bool {
     key.pool.is_some()
         || key.max_len.is_some()
         || key.keep != Keep::First
+        || key.newest_first
         || key.separator.is_some()
         || key.weights.is_some()
         || key.last_of.is_some()

@@ -69,8 +69,8 @@ pub struct ColumnSpec {
     /// stops. Default: no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_missing: Option<f64>,
-    /// Whether training warns if the column drifts, and stops if it changes its form. Default:
-    /// true.
+    /// Whether training warns if the column drifts, and stops if it changes its form, and whether
+    /// the order and the unit of its times are checked. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<bool>,
 }
@@ -107,7 +107,8 @@ pub struct FileSpec {
     /// Whether the first line of a text file is a header. Default: true if `columns` is not set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub header: Option<bool>,
-    /// The text between two fields, of one or more characters. Default: a comma or a tab.
+    /// The text between two fields, of one or more characters. Default: a comma, a semicolon, a tab
+    /// or a bar, whichever gives the wanted columns.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delimiter: Option<String>,
     /// The character before a quote inside a quoted field: `"` as in RFC 4180, or `\` as Spark
@@ -122,9 +123,20 @@ pub struct FileSpec {
     /// TSV file that are valid only if quotes are ordinary characters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quotes: Option<bool>,
-    /// Whether to strip whitespace around the fields of a text file. Default: false.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub trim: bool,
+    /// Whether to strip whitespace around the fields of a text file. Default: true if the header
+    /// has the wanted columns only with such whitespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trim: Option<bool>,
+    /// The encoding of text files, by a label of the WHATWG Encoding Standard. Default: UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encoding: Option<String>,
+    /// The decimal mark of delimited text, `.` or `,`. Default: a point, and beside semicolons the
+    /// mark that the numbers show.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub decimal: Option<char>,
+    /// The order in a date such as `03/04/2026`. Default: none, so that such a date is an error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub date_order: Option<DateOrder>,
     /// The [aliases](ColumnSpec::aliases) by column, which [`crate::Schema::new`] fills in.
     #[serde(skip)]
     pub aliases: BTreeMap<String, Vec<String>>,
@@ -146,6 +158,15 @@ pub enum Format {
     Avro,
     /// TFRecord files of `tf.train.Example`.
     Tfrecord,
+}
+
+/// The order of the day, the month and the year in a date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DateOrder {
+    Dmy,
+    Mdy,
+    Ymd,
 }
 
 /// A column name, or a list of names and ranges such as `"C1..C26"`.
@@ -188,6 +209,10 @@ pub struct KeySpec {
     /// Which keys of a list that is longer than `max_len` are kept. Default: the first.
     #[serde(skip_serializing_if = "Keep::is_first")]
     pub keep: Keep,
+    /// Whether the data has the newest item of a list first. Each list is then read from its end,
+    /// with its weights and parallel columns. Default: false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub newest_first: bool,
     /// The column that holds one weight per key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weights: Option<String>,
@@ -374,7 +399,7 @@ fn class_names<'de, D: Deserializer<'de>>(from: D) -> std::result::Result<Vec<St
 }
 
 impl FileSpec {
-    /// Checks the delimiter and the escape character, which may also come from flags.
+    /// Checks the settings of text files, which may also come from flags.
     pub fn check_syntax(&self) -> Result<()> {
         if let Some(delimiter) = &self.delimiter
             && (delimiter.is_empty() || delimiter.contains(['\n', '\r', '"']))
@@ -386,6 +411,19 @@ impl FileSpec {
         if let Some(escape) = self.escape.filter(|escape| !matches!(escape, '"' | '\\')) {
             return Err(Error::schema(format!(
                 "[file] escape {escape:?} must be a double quote or a backslash"
+            )));
+        }
+        if let Some(decimal) = self.decimal.filter(|decimal| !matches!(decimal, '.' | ',')) {
+            return Err(Error::schema(format!(
+                "[file] decimal {decimal:?} must be a point or a comma"
+            )));
+        }
+        if let Some(label) = &self.encoding
+            && encoding_rs::Encoding::for_label_no_replacement(label.as_bytes()).is_none()
+        {
+            return Err(Error::schema(format!(
+                "[file] encoding {label:?} is unknown; use a label of the WHATWG Encoding \
+                 Standard, such as \"utf-8\", \"windows-1252\", \"shift_jis\" or \"utf-16\""
             )));
         }
         Ok(())
@@ -456,7 +494,7 @@ impl Budget {
 }
 
 /// Expands `C1..C26` to C1, C2, …, C26. Zero padding, as in `x01..x12`, is preserved. Other names
-/// are returned unchanged.
+/// are returned unchanged, also those with two dots that are no range, such as R's `price..usd.`.
 fn expand_range(name: &str, budget: &mut Budget) -> Result<Vec<String>> {
     const NAMES_MAX: u64 = 100_000;
     let Some((first, last)) = name.split_once("..") else { return Ok(vec![name.into()]) };
@@ -466,9 +504,12 @@ fn expand_range(name: &str, budget: &mut Budget) -> Result<Vec<String>> {
     let prefix_len = |end: &str| end.trim_end_matches(|c: char| c.is_ascii_digit()).len();
     let (prefix, from) = first.split_at(prefix_len(first));
     let (prefix_last, to) = last.split_at(prefix_len(last));
+    if prefix != prefix_last || from.is_empty() || to.is_empty() {
+        return Ok(vec![name.into()]);
+    }
     let (start, end): (u64, u64) =
         (from.parse().map_err(|_| bad())?, to.parse().map_err(|_| bad())?);
-    if prefix != prefix_last || end < start || end - start >= NAMES_MAX {
+    if end < start || end - start >= NAMES_MAX {
         return Err(bad());
     }
     budget.spend(name, (end - start + 1) as usize, size_of::<String>() + name.len())?;

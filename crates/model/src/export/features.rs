@@ -8,7 +8,7 @@ use downpour_core::model::init::Init;
 use downpour_core::model::optimizer::Projection;
 use downpour_core::model::spec::Variable;
 use downpour_features::schema::Part;
-use downpour_features::{ParallelKind, Schema, Source};
+use downpour_features::{ParallelKind, Schema, Source, TimeUnits};
 use serde::{Deserialize, Serialize};
 
 use super::RowType;
@@ -121,6 +121,9 @@ pub struct Features {
     /// For a model without a schema, what the variables of its warm start meant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inherited_meaning: Option<InheritedMeaning>,
+    /// The lists of times that training has checked, and their units.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub time_units: TimeUnits,
     /// All other files of the export, by name.
     pub files: BTreeMap<String, FileInfo>,
     /// The description that training stored with the job.

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use self::sink::Sink;
+use super::notation::{FILE_FLAGS, Notation};
 use crate::cli::Exit;
 use crate::output::{self, Format, count};
 use crate::progress::Progress;
@@ -85,9 +86,11 @@ pub(super) struct Common {
     /// as in training, with or without the labels]
     #[arg(long, value_name = "LIST", value_delimiter = ',', help_heading = "Text files")]
     columns: Vec<String>,
-    /// Text between two fields [default: as in training, or a comma for CSV and a tab for TSV]
+    /// Text between two fields [default: as in training, or a comma, a semicolon, a tab or a bar]
     #[arg(long, value_name = "TEXT", help_heading = "Text files")]
     delimiter: Option<String>,
+    #[command(flatten)]
+    notation: Notation,
 }
 
 impl Common {
@@ -103,6 +106,7 @@ impl Common {
     /// Returns the model's options for text files, with the flags applied.
     pub(super) fn file_spec(&self, model: &Predictor) -> anyhow::Result<FileSpec> {
         let mut file = model.schema().spec().file.clone();
+        self.notation.apply(&mut file)?;
         if let Some(format) = &self.format {
             file.format = Some(serde_json::from_value(format.as_str().into())?);
             file.delimiter = None;
@@ -124,7 +128,7 @@ impl Common {
 /// Adds the flags to an error that recommends changing the schema, which an export does not allow.
 pub(super) fn with_flags(error: anyhow::Error) -> anyhow::Error {
     match error.to_string().contains("[file]") {
-        true => anyhow!("{error}. With an export, use --format, --columns or --delimiter instead"),
+        true => anyhow!("{error}. With an export, use {FILE_FLAGS} instead"),
         false => error,
     }
 }

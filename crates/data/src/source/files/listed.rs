@@ -7,13 +7,14 @@ use downpour_core::routing::shard_of;
 use downpour_features::{Error, FileSpec, Result, Schema};
 use lru::LruCache;
 
-use super::{CACHED_FOOTERS, Files, Listing, SAMPLE_BYTES, Summary, describe};
+use super::{CACHED_FOOTERS, Files, Listing, SAMPLE_BYTES, Summary, columns_of, describe, names};
 use crate::source::discover::{Finder, Found, Skipped};
 use crate::source::format::FileName;
+use crate::source::header::Wanted;
 use crate::source::inventory::{Inventory, stamp};
 use crate::source::spark;
 use crate::source::storage::{self, Storage, in_parallel};
-use crate::source::survey::{Expected, Survey};
+use crate::source::survey::{Content, DataFile, Expected, Survey};
 
 /// The number of files that are examined between two reports of progress.
 const BATCH_FILES: usize = 1024;
@@ -106,18 +107,19 @@ impl Listed {
         &mut self,
         progress: impl FnMut() -> std::result::Result<(), E>,
     ) -> std::result::Result<&Inventory, E> {
-        self.examine(None, progress)?;
+        self.examine(&Wanted::default(), None, progress)?;
         self.inventory.renew(&self.found.iter().map(|(_, stamp)| *stamp).collect());
         Ok(&self.inventory)
     }
 
     fn examine<E: From<Error>>(
         &mut self,
+        wanted: &Wanted,
         expected: Option<&Expected>,
         mut progress: impl FnMut() -> std::result::Result<(), E>,
     ) -> std::result::Result<(), E> {
         let Self { storage, spec, found, inventory, .. } = self;
-        let survey = Survey { storage, spec, sample_bytes: self.sample_bytes, expected };
+        let survey = Survey { storage, spec, wanted, sample_bytes: self.sample_bytes, expected };
         let unknown = Vec::from_iter(found.iter().filter(|(_, stamp)| !inventory.contains(*stamp)));
         for batch in unknown.chunks(BATCH_FILES) {
             let examined = in_parallel(batch, |(found, _)| survey.examine(found))?;
@@ -137,7 +139,7 @@ impl Listed {
     /// # Errors
     /// Fails as [`open`](super::open) does.
     pub fn open(self, schema: &Schema) -> Result<Files> {
-        Ok(Files::new(self.finish(None)?, None).read_for(schema))
+        Ok(Files::new(self.finish(&columns_of(schema), None)?, None).read_for(schema))
     }
 
     /// Leaves only the files of a part. If it has none, one file stays to give the columns their
@@ -182,14 +184,30 @@ impl Listed {
         self.found.iter().fold(0, |hash, (_, stamp)| mix64(hash ^ stamp))
     }
 
-    pub(super) fn finish(mut self, expected: Option<&Expected>) -> Result<Listing> {
+    /// Examines the files, for reading the `columns`, or all if there are none.
+    pub(super) fn finish(
+        mut self,
+        columns: &[String],
+        expected: Option<&Expected>,
+    ) -> Result<Listing> {
         self.require_finished()?;
-        self.examine(expected, || Result::Ok(()))?;
+        let wanted = &Wanted::new(columns.iter().map(String::as_str), &self.spec);
+        // The inventory of training data is shared, so it must not depend on the columns.
+        let any = &Wanted::default();
+        self.examine(if expected.is_some() { wanted } else { any }, expected, || Result::Ok(()))?;
         let Self { paths, spec, storage, finder, found, positions, sample_bytes, inventory } = self;
         let files = found.into_iter().filter_map(|(found, stamp)| inventory.get(stamp, &found));
         let mut files = Vec::from_iter(files);
-        Survey { storage: &storage, spec: &spec, sample_bytes, expected }
-            .share_columns(&mut files)?;
+        let survey = Survey { storage: &storage, spec: &spec, wanted, sample_bytes, expected };
+        if expected.is_none() && !wanted.is_empty() && spec.columns.is_empty() {
+            let doubtful = (0..files.len()).filter(|&at| may_have_other_header(&files[at], wanted));
+            let doubtful = Vec::from_iter(doubtful);
+            let examined = in_parallel(&doubtful, |&at| survey.examine(&files[at].found))?;
+            for (at, file) in doubtful.into_iter().zip(examined) {
+                file.into_iter().for_each(|file| files[at] = file);
+            }
+        }
+        survey.share_columns(&mut files)?;
         if files.is_empty() {
             return Err(Error::NoData { path: describe(&paths), reason: finder.why_empty() });
         }
@@ -210,6 +228,14 @@ impl Listed {
             footers,
         })
     }
+}
+
+/// Returns true if the `wanted` columns may show another header than the shape of the file did.
+fn may_have_other_header(file: &DataFile, wanted: &Wanted) -> bool {
+    let Content::Delimited { layout, .. } = &file.content else { return false };
+    let is_as_good = |plain: &Vec<String>| wanted.count_in(plain) >= wanted.count_in(&file.columns);
+    wanted.count_in(&names(file)) < wanted.len()
+        || layout.plain_names.as_ref().is_some_and(is_as_good)
 }
 
 /// Returns the end of `path` that the wildcards of `pattern` have matched, or else its file name.

@@ -7,7 +7,7 @@ use arrow_array::{ArrayRef, new_empty_array};
 use arrow_schema::{DataType, Field, Fields};
 use downpour_features::{Chunk, Error, FileSpec, Result, Schema, Split};
 
-use super::{Files, Listing, SPLIT_ROWS, Summary, names};
+use super::{EmptyRows, Files, SPLIT_ROWS, Summary, columns_of, names};
 use crate::source::avro_file::AvroFile;
 use crate::source::parquet::Footer;
 use crate::source::storage::in_parallel;
@@ -95,12 +95,14 @@ impl Unlabeled {
     }
 
     fn new(listed: Listed, schema: &Schema, inputs: &[&str], keep: &[&str]) -> Result<Self> {
-        let listing = examine(listed, schema, inputs, false)?;
         let wanted = BTreeSet::from_iter(inputs.iter().chain(keep));
-        let wanted = wanted.into_iter().map(|&name| name.into()).collect();
+        let wanted: Arc<[String]> = wanted.into_iter().map(|&name| name.into()).collect();
+        let expected = Expected { inputs, partial: false, labels: schema.label_columns() };
+        let listing = listed.finish(&wanted, Some(&expected))?;
+        let empty_rows = EmptyRows::KeptAmong(columns_of(schema));
         let structs = keep.iter().map(|&name| name.into()).collect();
         // One reader has no need to split text, which is unsafe if fields contain line breaks.
-        let files = Files { structs, ..Files::new(listing, Some(wanted)) }
+        let files = Files { structs, empty_rows, ..Files::new(listing, Some(wanted)) }
             .split_size(SPLIT_ROWS.1, u64::MAX);
 
         let all =
@@ -134,7 +136,7 @@ impl Unlabeled {
 
     /// Returns the names of all columns.
     pub(crate) fn columns(listed: Listed) -> Result<Vec<String>> {
-        let files = listed.finish(None)?.files;
+        let files = listed.finish(&[], None)?.files;
         let columns = BTreeSet::from_iter(files.iter().flat_map(names));
         Ok(columns.into_iter().map(String::from).collect())
     }
@@ -146,7 +148,13 @@ impl Unlabeled {
         file: &FileSpec,
         columns: &[&'a str],
     ) -> Result<Vec<&'a str>> {
-        let files = examine(Listed::new(paths, file, &[])?, schema, columns, true)?.files;
+        let wanted: Arc<[String]> = columns.iter().map(|&name| name.into()).collect();
+        let expected = Expected { inputs: columns, partial: true, labels: schema.label_columns() };
+        let listing = Listed::new(paths, file, &[])?.finish(&wanted, Some(&expected))?;
+        let opened = Files::new(listing, Some(wanted));
+        let files = &opened.listing.files;
+        let respelled = files.iter().flat_map(|file| opened.respelled(file).into_keys());
+        let respelled = BTreeSet::from_iter(respelled);
         let aliases = |name: &str| file.aliases.get(name).into_iter().flatten();
         let has = |file: &DataFile, name| match file.content {
             _ if aliases(name).any(|alias| file.columns.contains(alias)) => true,
@@ -156,7 +164,7 @@ impl Unlabeled {
         Ok(columns
             .iter()
             .copied()
-            .filter(|name| files.iter().any(|file| has(file, name)))
+            .filter(|name| respelled.contains(*name) || files.iter().any(|file| has(file, name)))
             .collect())
     }
 
@@ -214,11 +222,6 @@ impl Unlabeled {
     }
 }
 
-fn examine(listed: Listed, schema: &Schema, inputs: &[&str], partial: bool) -> Result<Listing> {
-    let expected = Expected { inputs, partial, labels: schema.label_columns() };
-    listed.finish(Some(&expected))
-}
-
 impl Files {
     /// Checks that `file` has all wanted columns, and returns the types of the columns `keep`.
     fn fields(&self, file: &DataFile, keep: &[&str]) -> Result<Vec<Field>> {
@@ -239,8 +242,10 @@ impl Files {
             }
             _ => Fields::empty(),
         };
+        let respelled = self.respelled(file);
         let field = |&name: &&str| {
-            let mut spellings = self.spellings(file, name).into_iter();
+            let mut spellings =
+                self.spellings(file, name).into_iter().chain(respelled.get(name).copied());
             let Some(found) = spellings.find_map(|name| nested::find(&declared, name)) else {
                 let is_libfm = matches!(file.content, Content::Libfm) && stored.contains(&name);
                 let data_type = if is_libfm { libfm::data_type(name) } else { DataType::Utf8 };

@@ -9,7 +9,7 @@ use downpour_client::Session;
 use downpour_data::{DataCheck, InputWatcher};
 use downpour_features::Schema;
 use downpour_features::drift::{DriftMonitor, InputProfile, Period};
-use downpour_model::properties::{INPUT_PROFILE, LIST_FEATURES, MAP_FEATURES};
+use downpour_model::properties::{INPUT_PROFILE, LIST_FEATURES, MAP_FEATURES, TIME_UNITS};
 
 use crate::connection::Connection;
 use crate::job::Job;
@@ -26,6 +26,8 @@ pub(crate) struct KnownInputs {
     monitor: DriftMonitor,
     /// What the periods are compared with, and since when.
     profile: Option<(InputProfile, Instant)>,
+    /// The fingerprint of the loop's files. `None` for a stream.
+    files: Option<u64>,
     /// Where the profile is stored. `None` unless the schema is the job's.
     store: Option<Connection>,
     session: Session,
@@ -58,17 +60,41 @@ impl KnownInputs {
             *stored = (!maps.is_empty()).then_some(maps);
             Ok(())
         })?;
+        if layout.checked && !layout.schema.time_units().is_empty() {
+            job.connection().properties().update(TIME_UNITS, |units| {
+                data.update_time_units(units.get_or_insert_default());
+                Ok(())
+            })?;
+        }
         Ok(())
     }
 
-    pub(crate) fn read(job: &Job, layout: &Layout, max_malformed: f64) -> Result<Box<Self>> {
+    /// Fails if the data has its times in other units than the job's earlier data.
+    pub(crate) fn check_times(job: &Job, data: &DataCheck) -> Result<()> {
+        if !data.schema().time_units().is_empty() && !job.stopping() {
+            let trained = TIME_UNITS.get(&job.status()?.properties)?;
+            data.require_time_units(&trained.unwrap_or_default())?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn read(
+        job: &Job,
+        layout: &Layout,
+        data: &DataCheck,
+        is_stream: bool,
+    ) -> Result<Box<Self>> {
         let is_checked = layout.checked && !job.stopping();
         let mut single_valued = BTreeSet::new();
+        let mut time_units = layout.schema.time_units().clone();
         if is_checked {
-            let features = LIST_FEATURES.get(&job.status()?.properties)?.into_iter().flatten();
+            let status = job.status()?;
+            time_units.extend(TIME_UNITS.get(&status.properties)?.into_iter().flatten());
+            let features = LIST_FEATURES.get(&status.properties)?.into_iter().flatten();
             single_valued.extend(features.filter_map(|(name, is_list)| (!is_list).then_some(name)));
         }
-        let schema = Arc::new(layout.schema.for_training(single_valued, max_malformed));
+        let schema = layout.schema.for_training(single_valued, data.options().max_malformed);
+        let schema = Arc::new(schema.with_time_units(&time_units));
         let (watcher, periods) = InputWatcher::new(&schema)?;
         Ok(Box::new(Self {
             monitor: DriftMonitor::new(schema.clone()),
@@ -76,6 +102,8 @@ impl KnownInputs {
             watcher,
             periods,
             profile: None,
+            // A custom dataset may have no fingerprint.
+            files: Some(data.dataset().fingerprint()?).filter(|hash| !is_stream && *hash != 0),
             store: is_checked.then(|| job.connection().clone()),
             session: job.session().clone(),
             warnings: job.warning_log().clone(),
@@ -90,7 +118,10 @@ impl KnownInputs {
             let current = current.filter(|(_, since)| since.elapsed() < InputProfile::LIFETIME);
             let (profile, since) =
                 current.unwrap_or_else(|| (self.update_profile(&period), Instant::now()));
-            for warning in self.monitor.compare(&profile, &period) {
+            // Sorted files differ from their own first rows, which says nothing about the model.
+            let is_own = self.files.is_some() && profile.files == self.files;
+            let changes = if is_own { Vec::new() } else { self.monitor.compare(&profile, &period) };
+            for warning in changes {
                 self.warned += 1;
                 // A later change can have the same words.
                 self.warnings.warn(&format!("{} {warning}", self.warned), &warning);
@@ -106,7 +137,11 @@ impl KnownInputs {
     /// Any worker's profile will do, so the last one to store it wins.
     fn update_profile(&self, period: &Period) -> InputProfile {
         let now = SystemTime::now();
-        let own = || InputProfile::new(&self.schema, period, now);
+        let own = || {
+            let mut own = InputProfile::new(&self.schema, period, now);
+            own.files = self.files;
+            own
+        };
         let Some(store) = &self.store else { return own() };
         let stored = store.properties().get_attached(&INPUT_PROFILE).unwrap_or_else(|error| {
             log_failure("read", &error);

@@ -10,6 +10,7 @@ use arrow_schema::{DataType, Field, Fields, TimeUnit};
 
 use super::{Column, Fault, INT128, Text, UINT128, Values, Vector, Width};
 use crate::encode::canonical::Moment;
+use crate::encode::notation::Notation;
 use crate::encode::rules::{PLAIN, Rules};
 
 pub const VECTOR_FIELDS: [&str; 4] = ["type", "size", "indices", "values"];
@@ -17,6 +18,18 @@ pub const VECTOR_FIELDS: [&str; 4] = ["type", "size", "indices", "values"];
 impl<'a> Column<'a> {
     /// Wraps `array`, which `field` describes. Fails if the type is not supported.
     pub fn new(field: &Field, array: &'a ArrayRef, rules: &'a Rules) -> Result<Self, Fault> {
+        Self::with_notation(field, array, rules, Notation::of(field).unwrap_or(rules.notation))
+    }
+
+    fn with_notation(
+        field: &Field,
+        array: &'a ArrayRef,
+        rules: &'a Rules,
+        notation: Notation,
+    ) -> Result<Self, Fault> {
+        let inner = |field: &Field, values: &'a ArrayRef| {
+            Self::with_notation(field, values, rules, notation).map(Box::new)
+        };
         let list = |item: &Field, offsets, items: &'a ArrayRef| match item.data_type() {
             DataType::Struct(fields) if !is_vector(fields) => {
                 Err(name_a_field("a list of structs", field, fields))
@@ -24,7 +37,7 @@ impl<'a> Column<'a> {
             nested if nested.is_nested() => {
                 Err("it is a list of lists, maps or vectors; flatten it to one list".to_owned())
             }
-            _ => Ok(Values::List { offsets, items: Box::new(Column::new(item, items, rules)?) }),
+            _ => Ok(Values::List { offsets, items: inner(item, items)? }),
         };
         let values = match array.data_type() {
             DataType::Utf8 => packed(array.as_string::<i32>()),
@@ -103,7 +116,7 @@ impl<'a> Column<'a> {
                 let dictionary = array.as_any_dictionary();
                 Values::Dictionary {
                     keys: dictionary.normalized_keys(),
-                    values: Box::new(Column::new(field, dictionary.values(), rules)?),
+                    values: inner(field, dictionary.values())?,
                 }
             }
             DataType::List(item) => {
@@ -156,7 +169,7 @@ impl<'a> Column<'a> {
                 ));
             }
         };
-        Ok(Self { rows: array.len(), nulls: array.nulls(), values, rules })
+        Ok(Self { rows: array.len(), nulls: array.nulls(), values, rules, notation })
     }
 }
 

@@ -3,6 +3,7 @@
 use super::{Column, Fault, Scratch, Values, show};
 use crate::TimeUnit;
 use crate::encode::canonical::{Moment, SECOND_NS};
+use crate::encode::notation::Notation;
 
 const INEXACT: &str = "the value is not an exact time; write it as an integer or a timestamp, \
                        because a float may have lost digits";
@@ -23,7 +24,7 @@ impl Column<'_> {
             Values::List { .. } | Values::Map { .. } | Values::Vector(_) => {
                 Err("expected a single time, found a list or an object".into())
             }
-            _ => time_of(self.text(i, scratch), unit),
+            _ => time_of(self.text(i, scratch), unit, self.notation),
         }
     }
 }
@@ -32,15 +33,20 @@ impl Column<'_> {
 pub(crate) fn time_of(
     canonical: Result<Option<&[u8]>, Fault>,
     unit: Option<TimeUnit>,
+    notation: Notation,
 ) -> Result<Option<i64>, Fault> {
     let Some(text) = canonical.map_err(|_| INEXACT)? else { return Ok(None) };
     if let Some(moment) = Moment::parse(text) {
         return count(moment, unit).map(Some);
     }
     let integer = std::str::from_utf8(text).ok().and_then(|text| text.parse::<i64>().ok());
-    integer.map(Some).ok_or_else(|| {
+    if integer.is_some() {
+        return Ok(integer);
+    }
+    let moment = notation.moment(text).ok_or_else(|| {
         format!("{} is not a time; write a 64-bit integer or an ISO 8601 timestamp", show(text))
-    })
+    })?;
+    count(moment?, unit).map(Some)
 }
 
 /// Rounds a timestamp down to whole units.

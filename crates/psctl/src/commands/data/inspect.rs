@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use downpour_data::profile::{Profile, Scan, Scanned, Statistics, TableKeys};
 use downpour_data::stream::{Stream, StreamOptions, is_topic, open_stream};
 use downpour_data::{Dataset as _, Files, open_all_columns};
@@ -16,6 +16,7 @@ use super::columns::{self, Column, approximate};
 use super::memory::{self, Estimate};
 use super::network;
 use crate::cli::Exit;
+use crate::commands::notation::{FILE_FLAGS, Notation};
 use crate::output::{self, Format, bytes, count};
 use crate::progress::Progress;
 
@@ -60,9 +61,11 @@ pub(crate) struct Args {
     /// Name the columns of text files without a header line c1, c2 and so on
     #[arg(long, conflicts_with = "columns", help_heading = "Files")]
     no_header: bool,
-    /// Text between two fields [default: a comma for CSV, a tab for TSV]
+    /// Text between two fields [default: a comma, a semicolon, a tab or a bar]
     #[arg(long, value_name = "TEXT", help_heading = "Files")]
     delimiter: Option<String>,
+    #[command(flatten)]
+    notation: Notation,
 
     /// Property of librdkafka, such as security.protocol=SSL; repeat the flag for several
     #[arg(long, value_name = "KEY=VALUE", help_heading = "Kafka")]
@@ -128,6 +131,15 @@ struct SourceTable {
 }
 
 pub(crate) fn run(args: &Args, format: Format) -> anyhow::Result<()> {
+    inspect(args, format).map_err(|error| match error.to_string().contains("[file]") {
+        true if args.schema.is_none() => {
+            anyhow!("{error}. Without a schema, use {FILE_FLAGS} instead")
+        }
+        _ => error,
+    })
+}
+
+fn inspect(args: &Args, format: Format) -> anyhow::Result<()> {
     args.job.servers()?;
     if let Some(path) = args.write_schema.as_ref().filter(|path| !args.force && path.exists()) {
         bail!("{} already exists; pass --force to replace it", path.display());
@@ -212,6 +224,7 @@ impl Args {
         let schema = self.schema.as_ref().map(Schema::load).transpose()?;
         let mut spec = schema.map(|schema| schema.spec().clone()).unwrap_or_default();
         let file = &mut spec.file;
+        self.notation.apply(file)?;
         if let Some(format) = &self.format {
             file.format = Some(serde_json::from_value(format.as_str().into())?);
         }
