@@ -47,7 +47,10 @@ def measure(log, to, task, memory):
     from downpour.interactions import prepare
 
     logging.getLogger("downpour").setLevel(logging.ERROR)
-    before, start = status_mib("VmRSS"), time.process_time()
+    before = status_mib("VmRSS")
+    # What only the first call loads would flatter the ratio.
+    prepare({"user": [1], "item": [1], "time": [1]}, f"{to}-first", task, shares=(1, 0, 0))
+    start = time.process_time()
     prepare(log, to, task, shares=(0.8, 0.1, 0.1), keep_repeats=True, memory=memory)
     print(json.dumps([time.process_time() - start, status_mib("VmHWM") - before]))
 
@@ -57,7 +60,7 @@ def main():
     tasks, shapes = ["pairs", "sequences", "clicks"], ["even", "skewed"]
     parser.add_argument("--tasks", nargs="+", choices=tasks, default=tasks)
     parser.add_argument("--shapes", nargs="+", choices=shapes, default=shapes)
-    parser.add_argument("--events", type=int, default=1_000_000, help="default: %(default)s")
+    parser.add_argument("--events", type=int, default=500_000, help="default: %(default)s")
     parser.add_argument("--memory", default="512MiB", help="default: %(default)s")
     parser.add_argument("--measure", nargs=3, help="internal: the log, the folder and the task")
     args = parser.parse_args()

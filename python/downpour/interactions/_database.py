@@ -1,7 +1,9 @@
 """A temporary DuckDB database within a limit on memory.
 
 The queries of this package sort, group and join, which DuckDB can spill to disk however the events
-are spread over the users. It cannot do so for lists that a window or an aggregate collects.
+are spread over the users. It cannot do so for lists that a window or an aggregate collects. Each
+such step of a query needs some memory of its own, so long chains of them are cut into tables.
+A union is never sorted directly: DuckDB 2.0.1 then runs out of memory instead of spilling.
 """
 
 import os
@@ -24,7 +26,7 @@ _MEMORY_MIN = 512 << 20
 #: What DuckDB does not count: its code, the reader, and the batches on their way.
 _OWN_BYTES = 160 << 20
 #: The share of the rest that DuckDB gets. Its allocator keeps some of what it has freed.
-_DATABASE_SHARE = 0.6
+_DATABASE_SHARE = 0.7
 _THREAD_BYTES = 192 << 20
 
 
@@ -81,6 +83,12 @@ def first(database: Database, query: str) -> str | None:
     """Returns the first value of a query as text, if there is one."""
     found = database.sql(f"select columns(*)::text from ({query} limit 1)").fetchall()
     return found[0][0] if found else None
+
+
+def stored(database: Database, table: str, query: str) -> str:
+    """Replaces a table with the result of `query`, and returns the query for it."""
+    database.execute(f"create or replace table {table} as {query}")
+    return f"from {table}"
 
 
 def types(database: Database, table: str) -> dict[str, str]:

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from downpour.data._schema import TARGET_LAG
-from downpour.interactions._database import Database, first, literal, quoted, types, write
+from downpour.interactions._database import Database, first, literal, quoted, stored, types, write
 from downpour.interactions._histories import add_histories, batch_rows
 from downpour.interactions._negatives import with_negatives
 from downpour.interactions._settings import PARTS, Column, Settings
@@ -58,19 +58,21 @@ def write_samples(
     query = f"from timeline where part = {part}"
     if settings.task == "sequences" and part == 0:
         query = "from timeline semi join (from targets where owner is null) using (rank)"
+        query = stored(database, "samples", query)
     order = "own.seq"
     if settings.negatives:
         query = with_negatives(database, query, settings, part)
         order = "own.seq, own.draw"
-    for side in ("user", "item"):
-        query = with_features(database, query, side, settings)
+    for side in (side for side in ("user", "item") if settings.features(side)):
+        query = stored(database, "samples", with_features(database, query, side, settings))
     query = add_histories(database, query, settings, has_lags)
     features = [*settings.own, *settings.features("user"), *settings.features("item")]
     columns = ["user, item, time", *_lists(settings), *[TARGET_LAG] * has_lags]
     columns += _named([*features, *settings.label_columns])
     query = f"select {', '.join(columns)} from ({query}) own order by {order}"
     write(database, query, path, batch_rows(settings))
-    database.execute("drop table if exists with_lists; drop table if exists negatives")
+    for table in ("samples", "with_negatives", "with_lists"):
+        database.execute(f"drop table if exists {table}")
 
 
 def write_users(database: Database, output: Path, settings: Settings, has_past: bool) -> None:
@@ -83,7 +85,7 @@ def write_users(database: Database, output: Path, settings: Settings, has_past: 
             select * replace (rank + is_chosen::int as sight) from timeline
             where seq in (select max(seq) from timeline where part <= {part} group by user)
         """
-        query = add_histories(database, query, settings, False)
+        query = add_histories(database, stored(database, "lasts", query), settings, False)
         query = f"select {', '.join(['user', *_lists(settings), *_named(own)])} from ({query})"
         names = ", ".join(map(quoted, database.sql(query).columns))
         if has_past:
@@ -95,7 +97,7 @@ def write_users(database: Database, output: Path, settings: Settings, has_past: 
             from ({query}) "whole row"
         """
         join = with_latest_features if part == last else with_features
-        query = join(database, query, "user", settings)
+        query = stored(database, "present", join(database, query, "user", settings))
         query = f"select {', '.join(['state.*', 'time', *features])} from ({query}) order by user"
         name = USERS if part == last else f"users-after-{PARTS[part]}.parquet"
         write(database, query, output / name, batch_rows(settings))

@@ -7,7 +7,7 @@ import numpy as np
 import pyarrow as pa
 
 from downpour.data._schema import TARGET_LAG
-from downpour.interactions._database import Database, first
+from downpour.interactions._database import Database, first, stored
 from downpour.interactions._settings import Settings
 
 #: The most values of all lists that are collected at once.
@@ -25,10 +25,13 @@ def build_timeline(database: Database, settings: Settings) -> None:
     rank = "rowid"
     if "click" in settings.labels:
         rank = "count(if(is_chosen, 1, null)) over so_far - is_chosen::int"
+    everything = "from events"
+    if first(database, "select 1 from earlier"):
+        union = "from events union all by name select *, -1 as part from earlier"
+        everything = stored(database, "everything", union)
     database.execute(f"""
-        create table by_user as from (
-            from events union all by name select *, -1 as part from earlier
-        ) order by user, seq;
+        create table by_user as {everything} order by user, seq;
+        drop table if exists everything;
         create table timeline as
         select * exclude (is_new_user, is_new_moment),
             max(if(is_new_user, rank, 0)) over so_far as start,
@@ -55,20 +58,26 @@ def assign_targets(database: Database, length: int) -> None:
     it. `lag` is its distance from the last one. Without an owner, the event is a sample itself.
     """
     database.execute(f"""
-        create table targets as
-        with own as (select rank, start, sight from timeline where part = 0 and sight > start),
-        placed as (
-            select rank, sight,
-                if(tail < stop and (stop - rank) % {length} > 0,
-                    stop - (stop - tail - 1) // {length} * {length}, null) as next
-            from own
-            join (select start, max(rank) as stop from own group by start) using (start)
-            join (select sight, max(rank) as tail from own group by sight) using (sight)
-        )
+        create table backward as
+        select rank, start, sight from timeline where part = 0 and sight > start order by rank desc;
+        create table placed as
+        select rank, sight, if(tail < stop and (stop - rank) % {length} > 0,
+            stop - (stop - tail - 1) // {length} * {length}, null) as next
+        from (
+            select rank, sight, min(if(ends_user, rank, null)) over so_far as stop,
+                min(if(ends_moment, rank, null)) over so_far as tail
+            from (
+                select *, start is distinct from lag(start) over () as ends_user,
+                    sight is distinct from lag(sight) over () as ends_moment
+                from backward
+            ) window so_far as (rows unbounded preceding)
+        );
+        create table owned as
         select placed.rank, placed.rank - placed.sight + 1 as lag,
-            if(placed.sight > own.sight - {length}, next, null) as owner
-        from placed left join own on own.rank = next
-        order by placed.rank
+            if(placed.sight > later.sight - {length}, placed.next, null) as owner
+        from placed left join (from placed where next is null) later on later.rank = placed.next;
+        create table targets as from owned order by rank;
+        drop table backward; drop table placed; drop table owned
     """)
 
 

@@ -25,26 +25,28 @@ def with_negatives(database: Database, samples: str, settings: Settings, part: i
                 select {period} + unnest({reach}) as period, item, {moment} from ({known} past)
             ) group by all
         );
+        create or replace table sizes as
+        select period, since, max(number) + 1 as size from offers group by all;
         create or replace table sized as
         select own.*, size from (select *, {period} as period from ({samples}) where is_chosen) own
-        asof join (select period, since, max(number) + 1 as size from offers group by all) sizes
-        on own.period = sizes.period and own.{moment} >= sizes.since;
+        asof join sizes on own.period = sizes.period and own.{moment} >= sizes.since;
+        create or replace table draws as
+        select * exclude (item, size), ({random} % size::ubigint)::bigint as number
+        from (select *, unnest(range(1, {settings.negatives + 1})) as draw from sized);
         create or replace table drawn as
-        select draws.* exclude (item, period, size, number), offers.item from (
-            select *, ({random} % size::ubigint)::bigint as number
-            from (select *, unnest(range(1, {settings.negatives + 1})) as draw from sized)
-        ) draws join offers using (period, number);
-        drop table sized
+        select draws.* exclude (period, number), item from draws join offers using (period, number);
+        create or replace table chosen as
+        select user, item, min({moment}) as since from ({known} earlier)
+        where is_chosen group by all;
+        drop table sized; drop table draws
     """)
     labels = [f"0 as {own.value}" for own in settings.label_columns]
-    labels += [f"null as {own.value}" for own in settings.own if own.kind == "label"]
+    labels += [f"null::double as {own.value}" for own in settings.own if own.kind == "label"]
     database.execute(f"""
-        create or replace table negatives as
-        select drawn.* replace ({", ".join(labels)}) from drawn left join (
-            select user, item, min({moment}) as since from ({known} earlier)
-            where is_chosen group by all
-        ) using (user, item)
+        create or replace table with_negatives as
+        select drawn.* replace ({", ".join(labels)}) from drawn left join chosen using (user, item)
         where since is null or since > {moment};
-        drop table drawn
+        drop table drawn; drop table chosen;
+        insert into with_negatives by name select *, 0 as draw from ({samples})
     """)
-    return f"select *, 0 as draw from ({samples}) union all by name from negatives"
+    return "from with_negatives"
