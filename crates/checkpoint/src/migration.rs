@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::Malformed;
 
 /// The version of everything that this release stores.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
 
 /// The kinds of stored JSON documents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ fn lift(kind: Document, format: u32, document: &mut Value) -> Result<(), Malform
     if format <= 1 {
         version_1::lift(kind, document)?;
     }
-    // Version 3 has only added optional fields.
+    // Versions 3 and 4 have only added optional fields.
     Ok(())
 }
 
