@@ -5,7 +5,7 @@ import logging
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing
 from functools import partial
 
 import numpy as np
@@ -201,28 +201,6 @@ def test_scheduler_that_misses_other_workers_warns_once(cluster, job, caplog):
     model.train([4])
     model.train([5])
     assert len(scheduler_warnings(caplog)) == 1
-
-
-@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
-@pytest.mark.parametrize("counts", ["steps", "own steps", "epochs", "steps alone"])
-def test_scheduler_cannot_count_the_steps_of_a_shared_loader(cluster, job, counts):
-    model = Rates(job)
-    scheduler = lr_scheduler.ExponentialLR(model.optimizer, 0.9)
-    scheduler.step()
-    data = {"row": np.arange(24)}
-    batches = job.loader(data, SCHEMA, 1)
-    if counts == "own steps":
-        batches = ({"row": [row]} for row in range(24))
-    refused = pytest.raises(downpour.UsageError, match=r"this worker's steps.*follow_progress")
-    with cluster.job(job.name, worker=1) as second, refused if counts == "steps" else nullcontext():
-        other = Rates(second)
-        for batch in batches:
-            model.train(batch["row"])
-            if counts != "epochs":
-                scheduler.step()
-            if counts != "steps alone":
-                other.train([100])
-    assert counts == "steps" or all(model.read(range(24)))
 
 
 def test_restored_scheduler_does_not_warn(cluster, job, caplog):

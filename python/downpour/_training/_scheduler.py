@@ -4,7 +4,6 @@ import copy
 import gc
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -20,8 +19,6 @@ _log = logging.getLogger("downpour")
 _SAMPLES_MAX = 2**64 - 1
 #: The interval between the snapshots of a scheduler. It must be a power of two.
 _SNAPSHOT_STEPS = 64
-#: A scheduler that advances with this many steps in a row counts steps, and not epochs.
-_STREAK_STEPS = 8
 
 
 class _Snapshot:
@@ -84,18 +81,6 @@ class _Follower:
                 self._take_snapshot()
 
 
-@dataclass
-class _Streak:
-    """The latest steps of one iteration over a loader, all of which the schedulers have counted."""
-
-    iteration: object
-    #: The sum of the schedulers' counts.
-    count: int
-    #: The job's steps that this worker had not taken when the streak began.
-    missed: int
-    length: int = 0
-
-
 class Scheduling:
     """Steps the scheduler of an optimizer, or checks it against the steps that the job has."""
 
@@ -112,7 +97,6 @@ class Scheduling:
         self._restored_steps: int | None = 0
         self._is_checking = True
         self._has_stepped = False
-        self._streak: _Streak | None = None
         #: A program that changes a rate replaces its object.
         self._first_rates = [group.get("lr") for group in optimizer.param_groups]
         optimizer.register_load_state_dict_post_hook(self._note_loaded_state)
@@ -169,8 +153,6 @@ class Scheduling:
         session.records.stepped_settings = self._settings
         if session.records.lacks_scheduler and self._has_advanced(optimizer):
             session.records.note_scheduler(session.native)
-        if self._schedulers and session.iteration is not None:
-            self._require_own_data(self._schedulers)
         if self._is_checking and _counts_steps(optimizer):
             self._check_steps()
 
@@ -198,35 +180,6 @@ class Scheduling:
         # A loop over epochs steps its scheduler also for those that are done.
         return _are_at_first_step(_schedulers_of(optimizer))
 
-    def _require_own_data(self, schedulers: list[LRScheduler]) -> None:
-        """Fails if schedulers count the steps of a loader whose batches others take as they come.
-
-        This worker's share is then a matter of chance, so no length of a schedule is right.
-        """
-        session = self._session
-        count = sum(getattr(own, "last_epoch", 0) for own in schedulers)
-        missed = session.native.trained_steps() - session.pushes
-        streak = self._streak
-        if streak is None or streak.iteration is not session.iteration or count <= streak.count:
-            self._streak = _Streak(session.iteration, count, missed)
-            return
-        streak.count = count
-        streak.length += 1
-        if min(streak.length, missed - streak.missed) < _STREAK_STEPS:
-            return
-        self._streak = None
-        # These workers take equally many steps, as those of DistributedDataParallel do.
-        if group_size() > 1 or session.is_lockstep or session.has_fixed_rounds():
-            return
-        if session.native.other_workers():
-            raise UsageError(
-                f"other workers of job {session.name!r} take batches of this loader too, but the "
-                "learning rate scheduler counts only this worker's steps. Replace scheduler.step() "
-                "with one call of optimizer.follow_progress(scheduler, samples_per_step=batch_size)"
-                " before the loop; for a schedule in the steps of one worker, multiply batch_size "
-                "by the number of workers"
-            )
-
     def _check_steps(self) -> None:
         # Each rank of a process group counts its own steps, as with DistributedDataParallel, so
         # only a resume is a fault. The other ranks may have taken their first step by now.
@@ -239,7 +192,7 @@ class Scheduling:
             self._is_checking = False
             _log.warning(
                 "job %r has steps of other workers or of an earlier run, which this worker's "
-                "learning rate scheduler does not count; if it is meant to, replace "
+                "learning rate scheduler does not count, so it lags behind; replace "
                 "scheduler.step() with one call of optimizer.follow_progress(scheduler, "
                 "samples_per_step=batch_size) before the loop",
                 self._session.name,
