@@ -10,8 +10,6 @@ with IDs from a power law over vocabularies of 10 to 10 million. All options are
 samples_s     The throughput without any other computation.
 cpu_ms        The CPU time of worker and cluster per step of 4,096 samples.
 int8_cpu_ms   The same with compression, which is off by default on one machine.
-peer_cpu_ms   The same for one process, in which pyarrow reads and FBGEMM's fused kernel trains.
-              It does not shuffle or hash, and its IDs are already row numbers.
 busy_share    The share of the time in which a device that needs 30 ms per step would work. A sleep
               stands for it, which leaves the CPU free as a GPU does.
 
@@ -32,7 +30,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import torch
-from common import KEY_COLUMNS, NUMBER_COLUMNS
+from common import NUMBER_COLUMNS
 
 FILE_ROWS = 300_000
 BATCH_SIZE = 4096
@@ -87,42 +85,16 @@ def run_downpour(data, device_ms, compression):
         return time_steps(steps(cluster.job("feed", compression=compression)))
 
 
-def run_peer(data):
-    from fbgemm_gpu import split_table_batched_embeddings_ops_training as fbgemm
+def measure(data):
+    def run(kind):
+        return common.run_json(sys.executable, __file__, f"--data={data}", f"--work={kind}")
 
-    columns = pq.read_table(data, columns=KEY_COLUMNS).columns
-    rows = np.stack([np.unique(column, return_inverse=True)[1] for column in columns])
-    place = (fbgemm.EmbeddingLocation.HOST, fbgemm.ComputeDevice.CPU)
-    tables = fbgemm.SplitTableBatchedEmbeddingBagsCodegen(
-        [(int(count), DIM, *place) for count in rows.max(1) + 1],
-        optimizer=fbgemm.OptimType.EXACT_ADAGRAD,
-        learning_rate=0.02,
-    )
-    gradient = torch.randn(BATCH_SIZE, len(KEY_COLUMNS) * DIM) * 1e-4
-
-    def steps():
-        start = 0
-        for path in sorted(data.iterdir()):
-            for batch in pq.ParquetFile(path).iter_batches(BATCH_SIZE, use_threads=False):
-                ids = torch.from_numpy(rows[:, start : start + len(batch)].ravel())
-                start += len(batch)
-                tables(ids, torch.arange(len(ids) + 1)).backward(gradient[: len(batch)])
-                yield len(batch)
-
-    return time_steps(steps())
-
-
-def measure(data, peer_python):
-    def run(python, kind):
-        return common.run_json(python, __file__, f"--data={data}", f"--work={kind}")
-
-    alone = run(sys.executable, "alone")
+    alone = run("alone")
     result = {
         "samples_s": 1000 * BATCH_SIZE / alone["step_ms"],
         "cpu_ms": alone["cpu_ms"],
-        "int8_cpu_ms": run(sys.executable, "compressed")["cpu_ms"],
-        "peer_cpu_ms": run(peer_python, "peer")["cpu_ms"],
-        "busy_share": DEVICE_MS / run(sys.executable, "device")["step_ms"],
+        "int8_cpu_ms": run("compressed")["cpu_ms"],
+        "busy_share": DEVICE_MS / run("device")["step_ms"],
     }
     common.print_progress("round", result)
     return result
@@ -131,20 +103,17 @@ def measure(data, peer_python):
 def main():
     parser = common.parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="one round on one file, not five on 4")
-    parser.add_argument("--peer-python", default=sys.executable, help="a Python that has FBGEMM")
     parser.add_argument("--data", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--work", help=argparse.SUPPRESS)
     args = parser.parse_args()
     torch.set_num_threads(1)
-    if args.work == "peer":
-        return print(json.dumps(run_peer(args.data)))
     if args.work:
         device_ms = DEVICE_MS if args.work == "device" else 0
         compression = "on" if args.work == "compressed" else "auto"
         return print(json.dumps(run_downpour(args.data, device_ms, compression)))
     with common.sandbox() as data:
         generate(data, 1 if args.quick else 4)
-        rounds = [measure(data, args.peer_python) for _ in range(1 if args.quick else 5)]
+        rounds = [measure(data) for _ in range(1 if args.quick else 5)]
     common.print_report(common.summarize(rounds), args.output)
 
 

@@ -62,9 +62,14 @@ pub(crate) static BENCHMARKS: [Benchmark; 15] = [
     },
     Benchmark {
         name: "feed",
-        description: "how well a worker feeds an accelerator, against FBGEMM",
+        description: "how well a worker feeds an accelerator",
+        prepare: |build| build.on_wheel("feed.py", &[]),
+    },
+    Benchmark {
+        name: "step",
+        description: "the CPU time of a step's rows, against FBGEMM and a minimal server",
         prepare: |build| {
-            let mut python = build.on_wheel("feed.py", &[])?;
+            let mut python = build.on_wheel("step.py", &[])?;
             python.arg("--peer-python").arg(build.peer("fbgemm", FBGEMM)?.python());
             Ok(python)
         },
