@@ -143,7 +143,7 @@ nav:
       - Architecture: internals/architecture.md
       - Protocol: internals/protocol.md
       - Simulation: internals/simulation.md
-      - A step on a GPU: internals/gpu-steps.md
+      - A training step: internals/step.md
       - The CUDA stub: internals/cuda-stub.md
       - Stale gradients: internals/staleness.md
       - Performance: internals/performance.md

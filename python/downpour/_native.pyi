@@ -9,7 +9,11 @@ from numpy.typing import NDArray
 
 _Keys: TypeAlias = NDArray[np.int64]
 _Floats: TypeAlias = NDArray[np.float32]
-_Computation: TypeAlias = tuple[bool, bool, bool, Sequence[tuple[str, _Keys, int | None]]]
+_Positions: TypeAlias = NDArray[np.int32]
+_Range: TypeAlias = tuple[int, int]
+_Request: TypeAlias = tuple[Sequence[str], _Keys, Sequence[int], int | None]
+_RowUpdate: TypeAlias = tuple[Sequence[str], Sequence[int], _Keys, _Floats]
+_Computation: TypeAlias = tuple[bool, bool, bool, Sequence[_Request]]
 _Optimizer: TypeAlias = tuple[str, dict[str, float], dict[str, str | float]]
 _Table: TypeAlias = tuple[str, int, tuple[str, float, float], Sequence[tuple[str, str]] | None]
 _Shapes: TypeAlias = Sequence[tuple[str, Sequence[int]]]
@@ -182,12 +186,16 @@ class Pooling:
     def __new__(
         cls,
         shape: tuple[int, int],
-        positions: NDArray[np.uint32],
+        positions: _Positions,
         starts: _Keys | None,
         weights: _Floats | None,
     ) -> Pooling: ...
-    def forward(self, rows: _Floats) -> _Floats: ...
-    def backward(self, sums: _Floats) -> _Floats: ...
+    @property
+    def rows(self) -> int: ...
+    @property
+    def bags(self) -> int: ...
+    def forward(self, rows: _Floats, sums: _Floats) -> None: ...
+    def backward(self, sums: _Floats, rows: _Floats) -> None: ...
 
 @final
 class Model:
@@ -345,11 +353,11 @@ class Job:
         skip_nonfinite: bool,
     ) -> list[_Floats]: ...
     def lookup(
-        self, groups: Sequence[Sequence[tuple[str, _Keys, int | None]]], trains: bool, exact: bool
-    ) -> list[tuple[_Keys, list[int], _Floats, _Keys]]: ...
+        self, requests: Sequence[_Request], trains: bool, exact: bool
+    ) -> list[tuple[_Keys, list[int], _Floats, _Positions]]: ...
     def push(
         self,
-        tables: Sequence[tuple[str, _Keys, _Floats]],
+        rows: Sequence[_RowUpdate],
         dense: Sequence[tuple[int, _Floats]],
         samples: int,
         loss: float | None,
@@ -361,7 +369,7 @@ class Job:
     def is_in_fixed_round(self) -> bool: ...
     def averaged_norm(
         self,
-        tables: Sequence[tuple[str, _Keys, _Floats]],
+        rows: Sequence[_RowUpdate],
         dense: Sequence[tuple[int, _Floats]],
     ) -> float: ...
     def report_overflow(self, buffers: Sequence[tuple[int, _Floats]]) -> None: ...
@@ -462,30 +470,18 @@ def stream_paths(job: Job, path: str, options: Mapping[str, object]) -> Paths: .
 class DeferredPush:
     def push(
         self,
-        tables: Sequence[tuple[str, _Keys, _Floats]],
+        rows: Sequence[_RowUpdate],
         dense: Sequence[tuple[int, _Floats]],
         loss: float | None,
     ) -> None: ...
     def cancel(self) -> None: ...
 
 @final
-class Pulled:
-    @property
-    def sizes(self) -> list[int]: ...
-    def move_to(self, target: _Floats) -> None: ...
-
-@final
 class StepRows:
-    @property
-    def tables(self) -> list[tuple[str, int, int]]: ...
-    @property
-    def keys(self) -> _Keys: ...
-    @property
-    def pulled(self) -> Pulled: ...
-    @property
-    def ids(self) -> _Keys: ...
-    @property
-    def positions(self) -> NDArray[np.int64]: ...
+    def arrays(self) -> tuple[_Keys, _Floats, _Positions]: ...
+    def find(
+        self, request: _Request
+    ) -> tuple[list[int], list[tuple[_Range, _Range, _Range, int]]] | None: ...
 
 @final
 class LoopStep:
@@ -494,7 +490,7 @@ class LoopStep:
     @property
     def rows(self) -> StepRows: ...
     @property
-    def pulled_dense(self) -> Pulled | None: ...
+    def dense(self) -> tuple[_Floats, list[int]] | None: ...
     @property
     def number(self) -> int: ...
     @property
@@ -505,6 +501,8 @@ class LoopStep:
     def checks_lookups(self) -> bool: ...
     @property
     def depth(self) -> int: ...
+    @property
+    def may_defer(self) -> bool: ...
     @property
     def job_samples(self) -> tuple[int, int | None]: ...
 

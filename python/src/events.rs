@@ -1,13 +1,13 @@
 //! What [`Loop::receive`](crate::loader::Loop) returns to Python.
 
-use downpour_engine::{BatchRows, Parameters, Sharing, Step, Steps, metrics};
+use downpour_engine::{Parameters, Sharing, Step, Steps, metrics};
 use numpy::PyArray1;
 use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 
-use crate::arrays::{array, key_array};
+use crate::arrays::array;
 use crate::data::{ColumnArrays, Columns};
-use crate::staging::Pulled;
+use crate::lookup::StepRows;
 
 /// What Python must do next. A helper thread makes it, without the GIL.
 pub(crate) enum Event {
@@ -37,6 +37,7 @@ pub(crate) struct Loaded {
     is_next: bool,
     checks_lookups: bool,
     depth: usize,
+    may_defer: bool,
     job_samples: (u64, Option<u64>),
 }
 
@@ -52,6 +53,7 @@ impl Loaded {
             is_next: true,
             checks_lookups: false,
             depth: 1,
+            may_defer: false,
             job_samples: (0, None),
         }
     }
@@ -62,6 +64,7 @@ impl Loaded {
             is_next,
             checks_lookups,
             depth: steps.depth(),
+            may_defer: steps.may_defer(),
             job_samples: steps.job_samples(),
             ..self
         }
@@ -70,16 +73,16 @@ impl Loaded {
     fn into_arrays(self, py: Python<'_>) -> PyResult<LoopStep> {
         let Parameters { rows, dense } = self.parameters;
         let columns = self.columns.map(|columns| Py::new(py, columns.into_arrays(py)));
-        let dense = dense.map(|dense| Py::new(py, Pulled::new(dense)));
         Ok(LoopStep {
             columns: columns.transpose()?,
-            rows: Py::new(py, StepRows::new(py, rows)?)?,
-            pulled_dense: dense.transpose()?,
+            rows: Py::new(py, StepRows(rows))?,
+            dense: dense.map(|(values, sizes)| (array(py, values).unbind(), sizes)),
             number: self.number,
             is_new: self.is_new,
             is_next: self.is_next,
             checks_lookups: self.checks_lookups,
             depth: self.depth,
+            may_defer: self.may_defer,
             job_samples: self.job_samples,
         })
     }
@@ -91,8 +94,8 @@ pub(crate) struct LoopStep {
     /// `None` if the program has read the batch itself.
     columns: Option<Py<ColumnArrays>>,
     rows: Py<StepRows>,
-    /// `None` if the model keeps its dense values.
-    pulled_dense: Option<Py<Pulled>>,
+    /// See [`Parameters::dense`].
+    dense: Option<(Py<PyArray1<f32>>, Vec<usize>)>,
     /// See [`Step::number`].
     number: u64,
     /// See [`Step::is_new`].
@@ -103,30 +106,10 @@ pub(crate) struct LoopStep {
     checks_lookups: bool,
     /// See [`Steps::depth`].
     depth: usize,
+    /// See [`Steps::may_defer`].
+    may_defer: bool,
     /// See [`Steps::job_samples`].
     job_samples: (u64, Option<u64>),
-}
-
-/// [`BatchRows`] as NumPy arrays.
-#[pyclass(frozen, get_all, module = "downpour._native")]
-pub(crate) struct StepRows {
-    tables: Vec<(String, usize, usize)>,
-    keys: Py<PyArray1<i64>>,
-    pulled: Py<Pulled>,
-    ids: Py<PyArray1<i64>>,
-    positions: Py<PyArray1<i64>>,
-}
-
-impl StepRows {
-    fn new(py: Python<'_>, rows: BatchRows) -> PyResult<Self> {
-        Ok(Self {
-            tables: rows.tables,
-            keys: key_array(py, rows.keys).unbind(),
-            pulled: Py::new(py, Pulled::new(rows.values))?,
-            ids: key_array(py, rows.ids).unbind(),
-            positions: array(py, rows.positions).unbind(),
-        })
-    }
 }
 
 /// A validation that this worker must run, or help with.

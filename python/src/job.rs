@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use downpour_checkpoint::migration::{self, Document, Versioned};
 use downpour_core::cluster::checkpoint::NetworkCheck;
-use downpour_engine::batch::{Selection, TableGradient};
+use downpour_engine::batch::Selection;
 use downpour_engine::{
-    self as engine, CancellationToken, Computation, DenseValues, Error, Failure, Found, Lookup,
-    OnNonFinite, Passes, Result, StepState,
+    self as engine, CancellationToken, Computation, DenseValues, Error, Failure, OnNonFinite,
+    Passes, Result, StepState,
 };
 use downpour_mlflow_tracking::Tracker;
 use parking_lot::Mutex;
@@ -19,10 +19,11 @@ use crate::arrays::{Array, FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
 use crate::data::Schema;
 use crate::error::{raise, usage};
 use crate::events::RejectedKeys;
+use crate::lookup::{LookupResult, RequestIn, to_lookups, to_result};
 use crate::metric_events::{MetricEvent, MetricQueue};
+use crate::push::{DeferredPush, RowUpdate, RowUpdateIn};
 use crate::signature::Signature;
 use crate::spec::{Optimizer, TableDefinition, consistency};
-use crate::staging::DeferredPush;
 use crate::wait::{Local, wait};
 
 /// Time allowed for leaving a job after an exception or Ctrl-C.
@@ -30,18 +31,12 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time allowed for counting the rejected keys before a job is left.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The fields of Python's `Request`.
-type RequestIn<'py> = (String, KeysIn<'py>, Option<i64>);
 /// The fields of Python's `Computation`.
 pub(crate) type ComputationIn<'py> = (bool, bool, bool, Vec<RequestIn<'py>>);
 
-fn to_lookup((table, keys, padding): RequestIn<'_>) -> Lookup {
-    Lookup { table, keys: to_keys(&keys), padding: padding.map(i64::cast_unsigned) }
-}
-
 pub(crate) fn to_computation(computation: ComputationIn<'_>) -> Computation {
     let (has_forward, has_discarded, has_gradients, lookups) = computation;
-    let lookups = lookups.into_iter().map(to_lookup).collect();
+    let lookups = lookups.iter().flat_map(to_lookups).collect();
     Computation { has_forward, has_discarded, has_gradients, lookups }
 }
 
@@ -149,8 +144,6 @@ type InitialRows<'py> = (KeysIn<'py>, FloatsIn<'py>);
 
 type TableIn<'py> = (TableDefinition, Option<Optimizer>, Option<InitialRows<'py>>);
 
-type LookupResult<'py> = (Array<'py, i64>, Vec<usize>, Array<'py, f32>, Array<'py, i64>);
-
 #[pymethods]
 impl Job {
     /// Defines the variables of a model and returns the dense values. Variables without an
@@ -221,23 +214,19 @@ impl Job {
         Ok(dense_arrays(py, Some(values)))
     }
 
-    /// Returns the keys, row counts, rows and positions for each group of requests.
+    /// Returns the keys, row counts, rows and positions for each request.
     fn lookup<'py>(
         &self,
         py: Python<'py>,
-        groups: Vec<Vec<RequestIn<'py>>>,
+        requests: Vec<RequestIn<'py>>,
         trains: bool,
         exact: bool,
     ) -> PyResult<Vec<LookupResult<'py>>> {
-        let groups: Vec<Vec<Lookup>> =
-            groups.into_iter().map(|group| group.into_iter().map(to_lookup).collect()).collect();
+        let groups = Vec::from_iter(requests.iter().map(to_lookups));
         let found = self.with_state(py, move |_, state| {
             if exact { state.lookup_exact(&groups) } else { state.lookup(&groups, trains) }
         })?;
-        let arrays = |Found { selection: Selection { keys, values }, counts, positions }| {
-            (key_array(py, keys), counts, array(py, values), array(py, positions))
-        };
-        Ok(found.into_iter().map(arrays).collect())
+        Ok(found.into_iter().map(|found| to_result(py, found)).collect())
     }
 
     /// Ends the step. Returns the new dense values, unless a loader's next batch brings them. See
@@ -245,16 +234,13 @@ impl Job {
     fn push<'py>(
         &self,
         py: Python<'py>,
-        tables: Vec<(String, KeysIn<'py>, FloatsIn<'py>)>,
+        rows: Vec<RowUpdateIn<'py>>,
         dense: Vec<(usize, FloatsIn<'py>)>,
         samples: u64,
         loss: Option<f64>,
         computation: ComputationIn<'py>,
     ) -> PyResult<Option<Vec<Array<'py, f32>>>> {
-        let tables = tables
-            .into_iter()
-            .map(|(name, keys, gradient)| (name, to_keys(&keys), to_vec(&gradient)));
-        let tables = Vec::from_iter(tables);
+        let rows = RowUpdate::all(rows)?;
         let dense = Vec::from_iter(dense.iter().map(|(index, values)| (*index, to_vec(values))));
         let computation = to_computation(computation);
         let values = self.with_state(py, move |job, state| {
@@ -266,10 +252,7 @@ impl Job {
                      that you have left, or read the data with downpour.Dataset",
                 ));
             }
-            let table = |(name, keys, gradient): (String, _, _)| {
-                Ok(TableGradient { table: job.existing_table(&name)?, keys, gradient })
-            };
-            let tables = tables.into_iter().map(table).collect::<Result<_>>()?;
+            let tables = RowUpdate::by_table(job, &rows)?;
             state.push(&computation, samples, loss, tables, dense)
         })?;
         Ok(dense_arrays(py, values))
@@ -306,19 +289,13 @@ impl Job {
     fn averaged_norm<'py>(
         &self,
         py: Python<'py>,
-        tables: Vec<(String, KeysIn<'py>, FloatsIn<'py>)>,
+        rows: Vec<RowUpdateIn<'py>>,
         dense: Vec<(usize, FloatsIn<'py>)>,
     ) -> PyResult<f64> {
-        let tables = tables
-            .into_iter()
-            .map(|(name, keys, gradient)| (name, to_keys(&keys), to_vec(&gradient)));
-        let tables = Vec::from_iter(tables);
+        let rows = RowUpdate::all(rows)?;
         let dense = Vec::from_iter(dense.iter().map(|(index, values)| (*index, to_vec(values))));
         self.with_state(py, move |job, state| {
-            let table = |(name, keys, gradient): (String, _, _)| {
-                Ok(TableGradient { table: job.existing_table(&name)?, keys, gradient })
-            };
-            let tables = tables.into_iter().map(table).collect::<Result<_>>()?;
+            let tables = RowUpdate::by_table(job, &rows)?;
             state.averaged_norm(tables, dense)
         })
     }

@@ -1,4 +1,4 @@
-"""Two steps are open on a GPU (docs/internals/gpu-steps.md)."""
+"""Two steps are open on a GPU (docs/internals/step.md)."""
 
 import devices  # noqa: F401  # isort: skip
 
@@ -65,7 +65,7 @@ def trained(steps):
 
 
 @pytest.mark.parametrize(
-    ("depth", "momentum", "delay"), [(2, 0, 1), (4, 0, 1), (1, 0, 0), (2, 0.5, 0)]
+    ("depth", "momentum", "delay"), [(2, 0, 1), (None, 0, 0), (1, 0, 0), (2, 0.5, 0), (4, 0.5, 0)]
 )
 def test_a_step_misses_exactly_the_step_before_it(job, tmp_path, depth, momentum, delay):
     path = write_clicks(tmp_path / "clicks.parquet", rows=96)
@@ -95,6 +95,41 @@ def test_a_step_misses_exactly_the_step_before_it(job, tmp_path, depth, momentum
                 release()
     assert difference(job, model, reference) < 1e-5
     assert (job.staleness > 0.5) == bool(delay)
+
+
+def test_a_lone_worker_overlaps_its_pulls_and_is_exact_by_default(cluster, job, tmp_path):
+    path = write_clicks(tmp_path / "clicks.parquet", rows=640)
+
+    def losses(own, depth):
+        torch.manual_seed(0)
+        model = Net()
+        optimizer = own.optimizer(model)
+        loader = own.loader(path, SCHEMA, 16, pipeline_depth=depth)
+        found = []
+        with holding_downloads(seconds=1):
+            for batch in loader:
+                optimizer.zero_grad()
+                found.append(loss_of(model, batch))
+                found[-1].backward()
+                optimizer.step()
+        return [loss.item() for loss in found], loader.timing["pipeline_depth"]
+
+    default, depth = losses(job, None)
+    with cluster.job(f"{job.name}-serial", shards=4) as serial:
+        assert default == pytest.approx(losses(serial, 1)[0], abs=1e-5)
+    cluster.delete_job(serial.name)
+    assert depth > 1
+    assert job.staleness == 0
+
+
+def test_a_deferring_worker_misses_at_most_its_steps_in_flight(job):
+    model = Counter(job)
+    with holding_downloads(seconds=0.2):
+        for step, batch in enumerate(model.loader(depth=3)):
+            assert step - 2 <= model.steps.item() <= step
+            model.train_on(batch)
+    assert model.counts() == trained(STEPS)
+    assert job.staleness > 0.5
 
 
 @pytest.mark.parametrize("step_at_fault", [2, STEPS - 1])

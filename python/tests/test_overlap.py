@@ -3,6 +3,7 @@
 import itertools
 import signal
 import weakref
+from collections.abc import Iterator
 from types import SimpleNamespace
 
 import numpy as np
@@ -198,6 +199,11 @@ def generated(holder):
         yield row + 1
 
 
+def taken_one_by_one(holder):
+    for step in range(50):
+        yield next(holder.rows) if isinstance(holder.rows, Iterator) else step
+
+
 @pytest.mark.parametrize("is_shared", [False, True])
 @pytest.mark.parametrize(
     "wrap",
@@ -206,6 +212,7 @@ def generated(holder):
         lambda holder: (row for _, row in enumerate(holder.rows)),
         lambda holder: itertools.chain(holder.rows, [1]),
         generated,
+        taken_one_by_one,
     ],
 )
 def test_prefetch_refuses_to_skip_what_a_wrapper_has_taken(job, wrap, is_shared):

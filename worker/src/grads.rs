@@ -80,8 +80,8 @@ impl Grads {
     pub fn norm(&self) -> f64 {
         let Some(step) = &self.step else { return 0.0 };
         let mut stats = GradientStats::default();
-        let tables = step.tables.iter().map(|table| &table.gradient);
-        for gradient in tables.chain(step.dense.iter().map(|dense| &dense.values)) {
+        let tables = step.tables.iter().map(|table| &table.gradient[..]);
+        for gradient in tables.chain(step.dense.iter().map(|dense| &dense.values[..])) {
             stats.add(gradient);
         }
         stats.squares().sqrt()
@@ -90,9 +90,11 @@ impl Grads {
     /// Multiplies every gradient by `factor`.
     pub fn scale(&mut self, factor: f64) {
         if let Some(step) = &mut self.step {
-            let tables = step.tables.iter_mut().map(|table| &mut table.gradient);
-            for gradient in tables.chain(step.dense.iter_mut().map(|dense| &mut dense.values)) {
-                gradient.iter_mut().for_each(|value| *value *= factor as f32);
+            for table in &mut step.tables {
+                table.gradient = table.gradient.iter().map(|value| value * factor as f32).collect();
+            }
+            for dense in &mut step.dense {
+                dense.values.iter_mut().for_each(|value| *value *= factor as f32);
             }
         }
     }
@@ -111,13 +113,8 @@ impl Grads {
         let norm = match &self.step {
             // Otherwise, `push` tells the other members.
             Some(step) if self.inner.is_in_fixed_round() && own_norm.is_finite() => {
-                let tables = step.tables.iter().map(|own| TableGradient {
-                    table: own.table.clone(),
-                    keys: own.keys.clone(),
-                    gradient: own.gradient.clone(),
-                });
                 let dense = step.dense.iter().map(|dense| (dense.id, dense.values.clone()));
-                self.inner.averaged_norm(tables.collect(), dense.collect())?
+                self.inner.averaged_norm(step.tables.clone(), dense.collect())?
             }
             _ => own_norm,
         };

@@ -125,9 +125,9 @@ impl Step {
                 Leaf::new(rows.keys, rows.values, rows.table.dim(), context.trains, upload.as_mut())
             })
             .collect();
-        let by_key = inner.gathers.iter().map(|_| OnceCell::new()).collect();
-        let gathers =
-            inner.gathers.drain(..).map(|index| Gather::new(index, upload.as_mut())).collect();
+        let gathers = inner.gathers().into_iter();
+        let gathers = Vec::from_iter(gathers.map(|index| Gather::new(index, upload.as_mut())));
+        let by_key = gathers.iter().map(|_| OnceCell::new()).collect();
         let on_device = upload.as_mut().map(|upload| BatchOnDevice::new(&inner, upload));
         upload.map_or(Ok(()), Upload::send)?;
         for (variable, values, part) in unwritten {
@@ -457,7 +457,11 @@ impl Step {
             sums[index] = Some(received.take(ticket));
         }
         let tables = sources.iter().zip(sums).filter_map(|(&(table, leaf, _), sums)| {
-            Some(TableGradient { gradient: sums?, table: table.clone(), keys: leaf.keys.clone() })
+            Some(TableGradient {
+                gradient: sums?.into(),
+                table: table.clone(),
+                keys: leaf.keys.clone(),
+            })
         });
         let dense = (dense_tickets.into_iter())
             .map(|(variable, ticket)| DenseGradient {

@@ -94,7 +94,7 @@ pub use pull::state::{OptimizerState, StatePiece, VariableState};
 pub use pull::{PullOptions, TableRows};
 pub use push::assignment::{Assignment, Content};
 pub use push::context::{PullPosition, PushSequences, StepRound};
-pub use push::floats::{Floats, SharedFloats};
+pub use push::floats::{Floats, Shared, SharedFloats};
 pub use push::{
     DenseTensor, MarkedShards, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients,
 };

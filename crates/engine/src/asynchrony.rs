@@ -35,6 +35,9 @@ pub(crate) struct Asynchrony {
     pub(crate) is_lockstep: bool,
     /// Whether the job trains any variable with a momentum buffer.
     pub(crate) has_momentum: bool,
+    /// Whether the last step has ended before its gradients were known. Such a worker is stale
+    /// anyway, so it replays no pushes.
+    pub(crate) defers: bool,
     /// When this worker last overwrote values, which makes its earlier pulls outdated.
     pub(crate) assigned: Option<Instant>,
     /// The assignments since the last push, whose records are not steps of other workers.
@@ -44,7 +47,7 @@ pub(crate) struct Asynchrony {
     /// A moving average of the steps of other workers among these.
     recent: f64,
     /// The same for the worker's own steps that it has not replayed, because it is not alone or
-    /// because a GPU still had them.
+    /// defers them.
     recent_own: f64,
     /// The number of steps so far, up to [`RECENT_STEPS`].
     steps: u32,

@@ -40,7 +40,7 @@
 //! let features = Features::new().one("item_id", &items).label("click");
 //! let mut steps = job.train(Parquet::glob("train/*.parquet"), features).start()?;
 //! while let Some(mut step) = steps.next()? {
-//!     let (rows, gather) = (step.rows.remove(0), &step.gathers[0]);
+//!     let (rows, gather) = (step.rows.remove(0), step.gathers().remove(0));
 //!     let mut logits = vec![0.0; step.batch().rows()];
 //!     gather.gather_into(&rows.values, 1, &(0..1), &mut logits, Spacing::PerBag(1));
 //!
@@ -52,6 +52,7 @@
 //!
 //!     let mut gradient = vec![0.0; rows.values.len()];
 //!     gather.scatter(1, &(0..1), &errors, Spacing::PerBag(1), &mut gradient);
+//!     let gradient = gradient.into();
 //!     let gradient = TableGradient { table: rows.table, keys: rows.keys, gradient };
 //!     step.push(loss, vec![gradient], Vec::new())?;
 //! }
@@ -112,9 +113,8 @@ pub use tokio_util::sync::CancellationToken;
 pub use train::{
     BatchRows, BestScore, Computation, DeferredPush, DenseValues, DenseWeights, EvaluateBuilder,
     Evaluation, Event, Feed, Found, GradientStats, Group, Lookup, LoopReport, ManualLoop, Monitor,
-    OnNonFinite, Parameters, Passes, Plateau, Position, PulledValues, Received, RejectedKeys,
-    Sharing, Staleness, Step, StepState, Steps, StreamScores, Timing, TrainBuilder, Validation,
-    ValidationSummary,
+    OnNonFinite, Parameters, Passes, Plateau, Position, Received, RejectedKeys, Sharing, Staleness,
+    Step, StepState, Steps, StreamScores, Timing, TrainBuilder, Validation, ValidationSummary,
 };
 pub use variables::{Optimizers, Variables, variable_name, why_untrainable};
 

@@ -51,7 +51,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::batch::pull;
+use crate::batch::pull_batch;
 use crate::connection::with_session_error;
 use crate::events::LoopSettings;
 use crate::job::Job;
@@ -72,7 +72,7 @@ use metrics_log::MetricsLogger;
 pub use metrics_log::{GradientStats, Staleness};
 pub use overlap::Timing;
 use overlap::{Overlap, STEPS_MAX};
-pub use parameters::{BatchRows, Parameters, PulledValues};
+pub use parameters::{BatchRows, Parameters};
 pub use passes::Passes;
 use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
 pub use progress::Position;
@@ -681,11 +681,11 @@ impl Steps {
     fn pull_again(&mut self, loaded: &mut LoadedBatch) -> Result<()> {
         self.overlap.iter_mut().for_each(Overlap::pause);
         let session = self.job.session();
-        let tables = loaded.prepared.tables();
-        (loaded.rows, _) = self.job.cluster().block_on_interruptible(async {
+        self.job.cluster().block_on_interruptible(async {
             self.job.in_flight().wait_idle().await;
             let options = self.context.pull_options(loaded.traceparent.clone());
-            let pulled = pull(session, &tables, loaded.dense.as_mut(), options).await;
+            let LoadedBatch { prepared, rows, dense, .. } = loaded;
+            let pulled = pull_batch(session, prepared, rows, dense.as_mut(), options).await;
             with_session_error(session, pulled).await
         })?;
         Ok(())
@@ -722,6 +722,14 @@ impl Steps {
     #[must_use]
     pub fn depth(&self) -> usize {
         if self.is_in_rounds() { 1 } else { *self.depth.borrow() }
+    }
+
+    /// Returns true if a device may begin a step before the last one's gradients have reached the
+    /// host. A job's only worker would lose the result of a single process, so it needs a depth
+    /// that the program has chosen.
+    #[must_use]
+    pub fn may_defer(&self) -> bool {
+        self.depth() > 1 && (self.overlap.is_none() || !self.context.asynchrony.lock().is_alone())
     }
 
     /// Returns the time and the bytes of the steps so far.

@@ -1,13 +1,12 @@
 """Moves many tensors between the host and an accelerator, in one transfer per device."""
 
-import math
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -18,7 +17,6 @@ from downpour._base import _torch_private
 from downpour._base._background import Background
 
 Floats = NDArray[np.float32]
-_Bytes = NDArray[np.uint8]
 _Key = TypeVar("_Key")
 _Receiver = Callable[[Tensor], object]
 
@@ -85,40 +83,9 @@ def split(array: Floats, sizes: Sequence[int]) -> list[Floats]:
     return parts
 
 
-class Source(Protocol):
-    """Arrays of floats that the engine writes into memory of the caller's choice."""
-
-    @property
-    def sizes(self) -> list[int]: ...
-
-    def move_to(self, target: Floats) -> None: ...
-
-
-class Staged:
-    """The joined arrays of a `Source`, once their `Upload` has been sent. Neither may be changed.
-
-    Attributes:
-        host: The values on the host.
-        tensor: The same on the device.
-    """
-
-    host: Floats
-    tensor: Tensor
-
-    def __init__(self, source: Source) -> None:
-        self._source = source
-        self.sizes = source.sizes
-
-    def fill(self, memory: _Bytes) -> None:
-        self.host = memory.view(np.float32)
-        self._source.move_to(self.host)
-
-
 class _Part(NamedTuple):
     dtype: torch.dtype
-    shape: Sequence[int]
-    #: Writes the values into the host's buffer, perhaps on another thread.
-    fill: Callable[[_Bytes], None]
+    array: NDArray[np.generic]
     receive: _Receiver
 
 
@@ -137,24 +104,9 @@ class Upload:
             receive(tensor)
             return
         array = tensor.view(_RAW_TYPES[tensor.element_size()]).numpy()
-        self._add(device, _Part(tensor.dtype, array.shape, partial(_fill, array), receive))
-
-    def add_source(self, source: Source, device: torch.device) -> Staged:
-        """Lets the engine write straight into the transfer's buffer."""
-        staged = Staged(source)
-        size = sum(staged.sizes)
-        if device.type == "cpu":
-            staged.fill(np.empty(size, np.float32).view(np.uint8))
-            staged.tensor = torch.from_numpy(staged.host)
-        else:
-            receive = partial(setattr, staged, "tensor")
-            self._add(device, _Part(torch.float32, (size,), staged.fill, receive))
-        return staged
-
-    def _add(self, device: torch.device, part: _Part) -> None:
         if device.type == "cuda" and device.index is None:
             device = torch.device("cuda", torch.cuda.current_device())
-        self._parts[device].append(part)
+        self._parts[device].append(_Part(tensor.dtype, array, receive))
 
     def send(self, overlaps: bool = False) -> None:
         """Starts the transfers of the tensors that were added since the last call.
@@ -171,14 +123,10 @@ class Upload:
                 moved = host.to(device, non_blocking=_can_pin(device))
             for part, span in zip(parts, spans, strict=True):
                 tensor = moved[span].view(part.dtype)
-                if len(part.shape) != 1:
-                    tensor = tensor.view(part.shape)
+                if part.array.ndim != 1:
+                    tensor = tensor.view(part.array.shape)
                 # Autograd would take a change of one view for a change of all.
                 part.receive(tensor.data)
-
-
-def _fill(array: NDArray[np.generic], memory: _Bytes) -> None:
-    np.copyto(memory.view(array.dtype).reshape(array.shape), array)
 
 
 def _staged(parts: Sequence[_Part], device: torch.device) -> tuple[Tensor, list[slice]]:
@@ -186,15 +134,15 @@ def _staged(parts: Sequence[_Part], device: torch.device) -> tuple[Tensor, list[
     spans = []
     end = 0
     for part in parts:
-        size = math.prod(part.shape) * part.dtype.itemsize
+        size = part.array.nbytes
         spans.append(slice(end, end + size))
         end += size + -size % _ALIGNMENT
     host = _host_buffer(max(end, _ALIGNMENT), torch.uint8, device)
     memory = host.numpy()
 
     def fill_all() -> None:
-        for part, span in zip(parts, spans, strict=True):
-            part.fill(memory[span])
+        for (_, array, _), span in zip(parts, spans, strict=True):
+            np.copyto(memory[span].view(array.dtype).reshape(array.shape), array)
 
     if end < _BACKGROUND_BYTES_MIN:
         fill_all()
@@ -300,9 +248,10 @@ class Download:
         self._store()
 
     def receive(self) -> None:
-        self._copy(overlaps=False)
-        self.wait()
-        self._store()
+        if self._groups or self._arrivals:
+            self._copy(overlaps=False)
+            self.wait()
+            self._store()
 
     def _store(self) -> None:
         for arrival in self._arrivals:

@@ -177,7 +177,7 @@ def is_terminated() -> bool:
 
 def exit_if_terminated() -> None:
     """Stops a program that has caught the `SystemExit`, or a thread that did not get it."""
-    if is_terminated():
+    if _hooks is not None and _hooks.sigterm is not _Sigterm.NOT_RECEIVED and is_terminated():
         raise SystemExit(TERMINATED_STATUS)
 
 

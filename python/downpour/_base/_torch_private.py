@@ -15,11 +15,12 @@ PyTorch in turn reads some private members of our subclasses, which must define 
 import math
 import sys
 import traceback
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import takewhile
+from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -58,9 +59,19 @@ if torch.__version__ < f"{OLDEST}.dev0":
     )
 
 
-def version(tensor: Tensor) -> int:
-    """Counts the writes in place. A comparison of values would wait for the device."""
-    return tensor._version
+#: Counts a tensor's writes in place. A comparison of values would wait for the device.
+version: Callable[[Tensor], int] = attrgetter("_version")
+#: A module's children and its parameters by name, without a copy or a generator.
+own_members: Callable[[nn.Module], tuple[dict[str, Any], dict[str, Any]]]
+own_members = attrgetter("_modules", "_parameters")
+#: Turns `__torch_function__` off. Its default would convert every result to the subclass.
+ignoring_subclasses: Callable[[], AbstractContextManager[None]]
+ignoring_subclasses = torch._C.DisableTorchFunctionSubclass
+
+
+def own_parameters(modules: Iterable[nn.Module], names: Iterable[str]) -> list[Tensor | None]:
+    """Returns a parameter of each module, or `None` where there is no such parameter."""
+    return list(map(dict.get, map(attrgetter("_parameters"), modules), names))
 
 
 def own_tensor(module: nn.Module, name: str) -> Tensor:
@@ -70,11 +81,6 @@ def own_tensor(module: nn.Module, name: str) -> Tensor:
         tensor = module._buffers.get(name)
     found: Tensor = getattr(module, name) if tensor is None else tensor
     return found
-
-
-def own_members(module: nn.Module) -> tuple[Mapping[str, object], Mapping[str, object]]:
-    """Returns a module's children and its parameters by name, without a copy or a generator."""
-    return module._modules, module._parameters
 
 
 def joined(tensors: list[Tensor]) -> Tensor:
@@ -133,11 +139,6 @@ def written_arguments(
         for position, argument in enumerate(operator._schema.arguments)
         if argument.alias_info is not None and argument.alias_info.is_write
     ]
-
-
-def ignoring_subclasses() -> AbstractContextManager[None]:
-    """Turns `__torch_function__` off. Its default would convert every result to the subclass."""
-    return torch._C.DisableTorchFunctionSubclass()
 
 
 def allow_in_foreach(subclass: type[Tensor]) -> None:

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from downpour._training._session import Session
 from downpour.errors import UsageError
-from downpour.nn._rows import TableRows, noticing_clipping
+from downpour.nn._rows import Tables, noticing_clipping
 
 #: The interval in steps at which a lone worker that clips asks whether others have joined.
 _ASK_STEPS = 100
@@ -16,9 +16,9 @@ _ASK_STEPS = 100
 class ClippingCheck:
     """Notices PyTorch's functions for clipping by the gradients that they read."""
 
-    def __init__(self, session: Session, tables: Iterable[TableRows]) -> None:
+    def __init__(self, session: Session, tables: Tables) -> None:
         self._session = session
-        self._tables = list(tables)
+        self._tables = tables
         self._watching = ExitStack()
         self._watched: set[int] = set()
         self._clipped_steps = 0
@@ -45,10 +45,8 @@ class ClippingCheck:
 
     def check(self, is_in_group: bool) -> None:
         """Fails if the step would differ from that of `DistributedDataParallel`."""
-        if self.was_clipped_locally or any(rows.was_clipped_locally for rows in self._tables):
-            self.was_clipped_locally = False
-            for rows in self._tables:
-                rows.was_clipped_locally = False
+        if self.was_clipped_locally or self._tables.was_clipped_locally:
+            self.was_clipped_locally = self._tables.was_clipped_locally = False
             self._check_clipped_step(is_in_group)
         if self._watched:
             self.stop_watching()

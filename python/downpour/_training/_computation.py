@@ -38,21 +38,24 @@ class ComputationLog:
     def note_forward(self) -> None:
         self._has_forward = True
 
-    def note_backward(self, lookups: Sequence[Request], table: TableRows) -> None:
-        """Notes that `table` is about to get the gradient of some of these lookups."""
-        self._notice_discard()
+    def note_backward(self, lookup: Request, table: TableRows) -> None:
+        """Notes that `table` is about to get its part of the gradient of a lookup."""
+        if self._witness is not None:
+            self._notice_discard(self._witness)
         self._witness = table
         self._has_gradients = True
         if self._lookups is not None:
-            self._lookups += lookups
+            self._lookups.append(lookup)
 
     def note_step(self) -> None:
         """Notes that a step of the optimizer is about to use up the gradients."""
-        self._notice_discard()
+        if self._witness is not None:
+            self._notice_discard(self._witness)
         self._witness = None
 
     def take(self) -> Computation:
-        self._notice_discard()
+        if self._witness is not None:
+            self._notice_discard(self._witness)
         computation = Computation(
             self._has_forward, self._has_discarded, self._has_gradients, self._lookups or ()
         )
@@ -62,8 +65,8 @@ class ComputationLog:
         self._lookups = None
         return computation
 
-    def _notice_discard(self) -> None:
-        if self._witness is not None and not self._witness.has_gradient:
+    def _notice_discard(self, witness: TableRows) -> None:
+        if not witness.has_gradient:
             self._witness = None
             self._has_discarded = True
             self._has_gradients = False

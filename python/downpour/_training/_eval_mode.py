@@ -5,7 +5,6 @@ other workers and checkpoints would wait for. So a lookup counts as an evaluatio
 pass reaches it. Once a step has followed, the module's lookups begin steps at once.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 from downpour._training._step import Step
@@ -21,8 +20,8 @@ class PossibleStep:
     module: EmbeddingModule
     samples: int = 0
 
-    def note_backward(self, lookups: Sequence[Request], table: TableRows) -> None:
-        self.mode.begin_step(self.module, self.samples, lookups, table)
+    def note_backward(self, lookup: Request, table: TableRows) -> None:
+        self.mode.begin_step(self.module, self.samples, lookup, table)
         self.samples = 0
 
 
@@ -42,13 +41,13 @@ class EvalMode:
         self._reached: dict[EmbeddingModule, TableRows] = {}
 
     def begin_step(
-        self, module: EmbeddingModule, samples: int, lookups: Sequence[Request], table: TableRows
+        self, module: EmbeddingModule, samples: int, lookup: Request, table: TableRows
     ) -> None:
         if self._step.is_live:
             self._reached[module] = table
             self._step.begin()
             self._step.count_samples(module, samples)
-        self._step.note_backward(lookups, table)
+        self._step.note_backward(lookup, table)
 
     def note_step(self) -> None:
         """Precedes a push. A gradient that the program has discarded was only for an analysis."""

@@ -2,8 +2,10 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
-from typing import TypeGuard
+from operator import is_
+from typing import Any, TypeGuard
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -119,6 +121,12 @@ def _snapshot(value: object) -> object:
     return value.tolist() if isinstance(value, Tensor) else value
 
 
+def _is_immutable(value: object) -> bool:
+    if isinstance(value, tuple):
+        return all(map(_is_immutable, value))
+    return not isinstance(value, list | Tensor | np.ndarray)
+
+
 @cache
 def _is_in_samples(length: str) -> bool:
     return _native.check_length(length) == "samples"
@@ -210,6 +218,8 @@ class Group:
         self.entry = {"params": list(self._params), **settings, **options, **extra}
         self._options = self._options_of(self.entry)
         self._rate: float | None = None
+        #: The values of the entry at the last step, unless one could be changed in place.
+        self._stepped_with: list[object] = []
 
     @staticmethod
     def _options_of(entry: Mapping[str, object]) -> dict[str, object]:
@@ -217,6 +227,11 @@ class Group:
 
     def has_params(self, params: Sequence[Tensor]) -> bool:
         return list(map(id, params)) == list(map(id, self._params))
+
+    def is_as_before(self, entry: Mapping[str, Any]) -> bool:
+        """Returns True if the entry is known to be as it was at the last `note_step`."""
+        values = [*entry.values(), *entry["params"]]
+        return len(values) == len(self._stepped_with) and all(map(is_, values, self._stepped_with))
 
     def changed_rules(self, entry: Mapping[str, object]) -> dict[Part, Rule]:
         """Returns the rules that `entry` asks for, where they differ from those of the servers."""
@@ -231,6 +246,7 @@ class Group:
     def adopt(self, entry: Mapping[str, object], rules: Mapping[Part, Rule]) -> None:
         """Notes that the servers have the result of `changed_rules`."""
         self._options = self._options_of(entry)
+        self._stepped_with = []
         for part in self.parts:
             part.rule = rules.get(part, part.rule)
 
@@ -240,8 +256,12 @@ class Group:
             for part in self.parts:
                 model.native.set_lr_scale(part.names, rate / (float(part.rule.options["lr"]) or 1))
             self._rate = rate
+            self._stepped_with = []
 
-    def note_step(self) -> None:
+    def note_step(self, entry: Mapping[str, Any]) -> None:
+        options = map(entry.get, entry.keys() & {*_OPTIONS, "lr"})
+        is_fixed = all(map(_is_immutable, options))
+        self._stepped_with = [*entry.values(), *entry["params"]] if is_fixed else []
         for part in self.parts:
             part.has_stepped = True
             part.has_velocity |= bool(part.rule.options.get("momentum"))

@@ -9,16 +9,27 @@ from downpour._base._background import Background
 from downpour._base._device import Download, Floats
 from downpour.data._keys import Keys
 
-#: The name of a table, its keys, and their flat gradient.
-TableUpdate = tuple[str, Keys, Floats]
-
 _PUSHING = Background("downpour-push")
+
+
+class RowUpdate(NamedTuple):
+    """The gradient of tables of one dimension. The engine sends these arrays without a copy."""
+
+    tables: Sequence[str]
+    #: The number of keys of each table.
+    counts: Sequence[int]
+    keys: Keys
+    gradient: Floats
+
+    @staticmethod
+    def copied(table: str, keys: Keys, gradient: Floats) -> "RowUpdate":
+        return RowUpdate([table], [len(keys)], keys.copy(), gradient.copy())
 
 
 class Gradients(NamedTuple):
     """What a step pushes, on the host."""
 
-    tables: Sequence[TableUpdate]
+    rows: Sequence[RowUpdate]
     #: The gradients and changes of dense variables, each with its index.
     dense: Sequence[tuple[int, Floats]]
     loss: float | None

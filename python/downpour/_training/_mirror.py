@@ -4,7 +4,8 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Protocol
+from operator import attrgetter
+from typing import Protocol, cast
 
 import numpy as np
 import torch
@@ -31,6 +32,9 @@ from downpour.errors import UsageError
 
 #: The names and shapes of variables, their initial values, and their rule.
 DenseGroup = tuple[list[tuple[str, torch.Size]], list[Floats], Definition | None]
+
+_module = attrgetter("module")
+_attribute = attrgetter("attribute")
 
 
 class Store(Protocol):
@@ -75,6 +79,7 @@ class Mirror:
         owned_weights: The parameters that the workers update.
         buffers: The statistics of normalizations, which are averaged.
         merged_buffers: The other buffers that travel with the steps.
+        has_buffers: Whether there are any of those two kinds.
         variables: Those two and the parameters, in the order of the arrays for `write`.
     """
 
@@ -85,7 +90,10 @@ class Mirror:
         self.buffers: list[Variable] = []
         self.merged_buffers: list[MergedBuffer] = []
         self.exact_buffers: list[ExactBuffer] = []
+        self.has_buffers = False
         self.variables: list[Variable] = []
+        #: The version counters of the `served_weights` after the last write.
+        self._served_versions: list[int] = []
         #: The `Reading.assignments`, while they are still on the device.
         self._deferred: dict[Variable, Tensor] = {}
         #: Those of a step that was pushed late, until its reading has arrived.
@@ -164,6 +172,7 @@ class Mirror:
                     self._add_buffer(
                         variable, _is_exact(variable, stored), rules.get(variable.path)
                     )
+        self.has_buffers = bool(self.buffers or self.merged_buffers)
         if unknown := rules.keys() - {buffer.path for buffer in self.merged_buffers}:
             raise UsageError(
                 f"buffers: the model has no persistent buffer {min(unknown)!r} that is dense and "
@@ -225,10 +234,13 @@ class Mirror:
         variables = (*self.parameters, *self.buffers, *self.merged_buffers)
         return {variable.path: variable.tensor for variable in variables}
 
-    @property
-    def has_buffers(self) -> bool:
-        """Whether any buffer travels with the steps."""
-        return bool(self.buffers or self.merged_buffers)
+    def served_tensors(self) -> dict[Variable, Tensor]:
+        """Returns the tensor of each of the `served_weights`."""
+        weights = self.served_weights
+        found = _torch_private.own_parameters(map(_module, weights), map(_attribute, weights))
+        if type(None) in map(type, found):
+            return {variable: variable.tensor for variable in weights}
+        return dict(zip(weights, cast("list[Tensor]", found), strict=True))
 
     @property
     def device(self) -> torch.device:
@@ -243,7 +255,8 @@ class Mirror:
         if self._store is None:
             self.forget_changes()
         self._kept_for_late_step = ()
-        unpushed = {} if keep_buffers else self._unpushed_statistics()
+        unpushed = {} if keep_buffers or not self.buffers else self._unpushed_statistics()
+        served = self.served_tensors()
         upload = Upload()
         targets = []
         sources = []
@@ -251,12 +264,13 @@ class Mirror:
         device = None if joined is None or self._assignments else joined.device
         for index, (variable, array) in enumerate(zip(self.variables, values, strict=True)):
             array = self._assignments.get(variable, array)
-            tensor = variable.tensor
+            is_served = variable in served
+            tensor = served[variable] if is_served else variable.tensor
             if variable in self._held_statistics:
                 variable.written = array
             elif keep_buffers and variable.momentum:
                 continue
-            elif tensor.device == device and variable.takes_as_is(array):
+            elif tensor.device == device and (is_served or variable.takes_as_is(array)):
                 targets.append(tensor)
                 sources.append(parts[index] if tensor.ndim == 1 else parts[index].view_as(tensor))
                 variable.written = array
@@ -270,9 +284,11 @@ class Mirror:
             if buffer.is_variance:
                 tensor.clamp_(min=0)
         # Views of one tensor share a counter, so it is read after all writes.
-        for variable in self.variables:
+        for variable in (*self.owned_weights, *self.buffers, *self.merged_buffers):
             variable.mark_as_shared()
-        self._watch_served_weights()
+        tensors = list(served.values())
+        self._served_versions = list(map(_torch_private.version, tensors))
+        self._watch(tensors)
         # Autocast keeps its copy of each weight until the outermost block ends.
         torch.clear_autocast_cache()
 
@@ -332,29 +348,34 @@ class Mirror:
         for variable, array in zip(self.served_weights, values, strict=True):
             variable.tensor.data.copy_(torch.from_numpy(array).view(variable.tensor.shape))
             variable.written = array
-        self._watch_served_weights()
+        self._watch(list(self.served_tensors().values()))
         torch.clear_autocast_cache()
 
-    def _watch_served_weights(self) -> None:
-        tensors = [variable.tensor for variable in self.served_weights]
+    def _watch(self, tensors: list[Tensor]) -> None:
         if self._detector is not None and self._detector.fits(tensors):
             self._detector.expect(tensors)
-        elif all(tensor.is_cpu for tensor in tensors):
+        elif all(map(attrgetter("is_cpu"), tensors)):
             self._detector = None
         else:
             self._detector = WriteDetector(tensors)
 
     def check_before_write(self) -> None:
         """Like `check_unchanged`, but leaves a change on an accelerator to a later check."""
-        tensors = [variable.tensor for variable in self.served_weights]
-        if self._detector is not None and self._detector.fits(tensors):
+        served = self.served_tensors()
+        if self._detector is None:
+            for variable, tensor in served.items():
+                is_plain = tensor.is_cpu and tensor.dtype is torch.float32
+                if not (is_plain and np.array_equal(variable.written, tensor.data.numpy().ravel())):  # type: ignore[arg-type]
+                    self.check_unchanged()
+                    return
+        elif self._detector.fits(tensors := list(served.values())):
             self._detector.compare(tensors)
         else:
             self.check_unchanged()
 
-    def check_before_push(self, reading: Reading | None) -> None:
+    def check_before_push(self, served: Mapping[Variable, Tensor], reading: Reading | None) -> None:
         """Like `check_unchanged`, but compares the values only if there is a sign of a change."""
-        is_written = any(variable.is_written() for variable in self.served_weights)
+        is_written = list(map(_torch_private.version, served.values())) != self._served_versions
         is_found = reading is not None and any(reading.has_writes.values())
         if is_written or is_found or self._has_late_write:
             self._has_late_write = False
@@ -379,21 +400,19 @@ class Mirror:
             "load or initialize weights, do that before job.optimizer() on a new job"
         )
 
-    def read(self, transfer: Download, with_counts: bool) -> Reading:
+    def read(
+        self, served: Mapping[Variable, Tensor], transfer: Download, with_counts: bool
+    ) -> Reading:
         """Returns a reading that is complete once `transfer` has been received."""
-        gradients = {
-            variable: gradient
-            for variable in self.served_weights
-            if (gradient := variable.tensor.grad) is not None
-        }
-        findings = {} if self._detector is None else self._detector.findings()
+        gradients = {key: own.grad for key, own in served.items() if own.grad is not None}
+        findings = {} if self._detector is None else transfer.add(self._detector.findings())
         counts = self.counts_on_devices() if with_counts else []
         if not (counts or self.has_buffers):
-            return Reading(transfer.add(gradients), {}, {}, {}, {}, transfer.add(findings))
+            return Reading(transfer.add(gradients), {}, {}, {}, {}, findings)
         return replace(
             self._read_buffers(transfer),
             gradients=transfer.add(gradients),
-            has_writes=transfer.add(findings),
+            has_writes=findings,
             counts=transfer.add({buffer: buffer.encode_if_new() for buffer in counts}),
         )
 
@@ -430,9 +449,10 @@ class Mirror:
                     f"this step has lowered buffer {buffer.path}, but the job keeps its maximum; "
                     "reset it between two steps, or give it the rule 'last'"
                 )
-        self._store_finite(reading.assignments)
-        self._store_counts(reading)
-        self._forget_statistics()
+        if self.has_buffers or reading.counts:
+            self._store_finite(reading.assignments)
+            self._store_counts(reading)
+            self._forget_statistics()
         self._has_late_change = False
         updates = []
         for index, variable in enumerate(self.variables):
@@ -500,14 +520,8 @@ class Mirror:
                 buffer.written = reading.values[buffer].copy()
         return updates
 
-    def mark_buffers_as_shared(self) -> None:
-        for buffer in self.buffers:
-            buffer.mark_as_shared()
-
     def before_forward(self, is_step: bool) -> None:
         """Separates what the program has set from what a forward pass is about to change."""
-        if not self.has_buffers:
-            return
         compared = []
         for buffer in self.buffers:
             if buffer.tensor.is_cpu or buffer.is_touched() or self._has_run_outside_step:
@@ -638,7 +652,8 @@ class Mirror:
             return self._store_finite(download(assigned))
         # Each member has observed other data, so the next round takes the mean of their values.
         self._held_statistics.update(assigned)
-        self.mark_buffers_as_shared()
+        for buffer in self.buffers:
+            buffer.mark_as_shared()
         return {}
 
     def _store_finite(self, assigned: Mapping[Variable, Floats]) -> dict[Variable, Floats]:

@@ -5,6 +5,7 @@ import weakref
 from collections.abc import Callable, Container, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -44,10 +45,11 @@ from downpour.nn._rows import (
     Found,
     InitialRows,
     RowIds,
+    RowKeys,
     TableDefinition,
     TableRows,
+    Tables,
     noticing_clipping,
-    track,
 )
 from downpour.nn._stamp import Stamp
 from downpour.nn._weight import retire_old_memory
@@ -105,6 +107,8 @@ class AttachedModel:
         self.module = module
         self.trains = trains
         self.ownership = ownership
+        #: Whether the steps keep the dense weights and buffers equal to those on the servers.
+        self.shares_dense = ownership is not Ownership.GROUP
         self.optimizer: torch.optim.Optimizer | None = None
         #: The `dense` argument that `optimizer` was made with.
         self.dense_source: object = None
@@ -122,7 +126,7 @@ class AttachedModel:
         self.embeddings = [
             child for child in module.modules() if isinstance(child, EmbeddingModule)
         ]
-        self.tables: dict[str, TableRows] = {}
+        self.tables = Tables(are_in_model=self.shares_dense)
         #: The tables as the job has them, once the model is attached.
         self._definitions: dict[str, TableDefinition] = {}
         #: The table of each embedding module's parameter, by the parameter's `id`.
@@ -155,6 +159,10 @@ class AttachedModel:
         #: DistributedDataParallel waits for every parameter's gradient. FSDP rejects an empty one.
         self._needs_empty_gradients = not (self.shares_dense or sharded)
         self._find_tables()
+        self._tables_of = {
+            own: [self.tables[table.name] for table in own.definitions.values()]
+            for own in self.embeddings
+        }
         self._item_sets = [child for child in module.modules() if isinstance(child, ItemSet)]
         self.items = self._share_items()
         self.mirror = Mirror(self.session if trains else None)
@@ -169,18 +177,13 @@ class AttachedModel:
             self.session, self.mirror, layers, self.embeddings, self.tables, self.items
         )
         self.eval_mode = EvalMode(self.step)
-        self.clipping = ClippingCheck(session, self.tables.values())
+        self.clipping = ClippingCheck(session, self.tables)
         verify = partial(verify_network, self)
         self.network = NetworkChecks(
             session, self.step, verify, self._attributes, is_sharded=bool(sharded)
         )
         if not self.tables and not self.mirror.parameters:
             raise ValueError("model has no downpour.nn module and no dense weights to share")
-
-    @property
-    def shares_dense(self) -> bool:
-        """Whether the steps keep the dense weights and buffers equal to those on the servers."""
-        return self.ownership is not Ownership.GROUP
 
     @property
     def group(self) -> GroupOwner | None:
@@ -245,7 +248,7 @@ class AttachedModel:
                 own = module.get_parameter(attribute)
                 # The user's own optimizer must not see the rows, so they get another parameter.
                 shown = own if self.shares_dense else _stand_in(own)
-                new = TableRows(table, shown, is_in_model=self.shares_dense)
+                new = TableRows(table, shown, self.tables)
                 rows = self.tables.setdefault(table.name, new)
                 if (rows.table, rows.parameter.requires_grad) != (table, own.requires_grad):
                     raise ValueError(
@@ -345,35 +348,29 @@ class AttachedModel:
         self._whole_tables.forget()
 
     def lookup(
-        self, module: EmbeddingModule, groups: Sequence[Sequence[Request]], argument: str
+        self, module: EmbeddingModule, requests: Sequence[Request], argument: str
     ) -> list[Found]:
-        for group in groups:
-            for table, keys, padding in group:
-                self.session.key_kinds.check(table, keys, argument, padding)
+        for request in requests:
+            self.session.key_kinds.check_all(*request, argument)
         in_training = self.trains and (module.training or module in self.eval_mode.trained)
         records = self.trains and torch.is_grad_enabled()
         trains = in_training and (records or _torch_private.is_checkpointing())
         evaluates = not (trains or module.training or self.module.training)
-        results = self.step.lookup(groups, trains, evaluates, module)
+        with _torch_private.ignoring_subclasses():
+            like = module.first_parameter.detach()
+        results = self.step.lookup(requests, trains, evaluates, like.device)
         is_undecided = records and not module.training
         self.eval_mode.latest = PossibleStep(self.eval_mode, module) if is_undecided else None
         note_backward = (self.eval_mode.latest or self.step).note_backward
-        if (trains or records) and module.first_parameter.requires_grad:
-            if trains:
-                self._whole_tables.forget()
-            retire_old_memory(module)
-            vars(module)["has_been_trainable"] = True
-        if trains or records:
-            for attribute, definition in module.definitions.items():
-                own = _torch_private.own_tensor(module, attribute)
-                self.tables[definition.name].note_lookup(own.requires_grad, is_step=trains)
+        trained = self._note_lookup(module, trains) if trains or records else set()
         found = []
-        for group, (keys, counts, values, positions) in zip(groups, results, strict=True):
-            tables = [self.tables[request.table] for request in group]
-            rows = values.view(-1, tables[0].table.dim).to(module.first_parameter).detach()
-            if records and any(table.parameter.requires_grad for table in tables):
+        for request, (keys, counts, values, positions) in zip(requests, results, strict=True):
+            tables = list(map(self.tables.__getitem__, request.tables))
+            rows = values.view(-1, tables[0].table.dim).to(like).detach()
+            if records and not trained.isdisjoint(tables):
                 if self.step.pushes_rows():
-                    track(rows, tables, keys, counts, partial(note_backward, group))
+                    own = RowKeys(request.tables, tables, counts, keys)
+                    self.tables.track(rows, own, partial(note_backward, request))
                 else:
                     # The backward passes of all ranks must take the same course.
                     rows.requires_grad_()
@@ -387,6 +384,25 @@ class AttachedModel:
             padding = len(keys) if rows.shape[0] > len(keys) else None
             found.append(Found(rows, positions.to(rows.device), padding))
         return found
+
+    def _note_lookup(self, module: EmbeddingModule, is_step: bool) -> set[TableRows]:
+        """Returns the module's tables that are not frozen."""
+        tables = self._tables_of[module]
+        trainable = module.trainable()
+        if trainable[0]:
+            if is_step:
+                self._whole_tables.forget()
+            retire_old_memory(module)
+            vars(module)["has_been_trainable"] = True
+        if not self.shares_dense:
+            # The optimizer's parameter is not the one that users freeze.
+            with _torch_private.ignoring_subclasses():
+                for table, is_trained in zip(tables, trainable, strict=True):
+                    table.parameter.requires_grad = is_trained
+        trained = set(compress(tables, trainable))
+        if is_step:
+            self.tables.expected |= trained
+        return trained
 
     def read_rows(self, module: EmbeddingModule, ids: RowIds) -> Tensor:
         self.native.check_process()
@@ -451,7 +467,7 @@ class AttachedModel:
 
     def _reject_other_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         # A trainer's wrapper has the job's optimizer as an attribute.
-        kinds = {type(candidate) for candidate in (optimizer, *vars(optimizer).values())}
+        kinds = map(type, (optimizer, *vars(optimizer).values()))
         if type(self.optimizer) in kinds or not self.step.is_live:
             return
         owner = self.step.owner
@@ -476,8 +492,7 @@ class AttachedModel:
             if rows.parameter.requires_grad:
                 hooks.enter_context(rows.parameter.register_hook(_reject_direct_use))
         for parameter in () if self.shares_dense else self._table_parameters:
-            rows = self.table_of[id(parameter)]
-            hooks.enter_context(noticing_clipping(parameter, rows))
+            hooks.enter_context(noticing_clipping(parameter, self.tables))
         root = self.root
         resettable = [buffer for buffer in self.mirror.merged_buffers if buffer.rule != "last"]
         # A step may call only parts of the model, as a Lightning module's often does.

@@ -4,6 +4,8 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import chain
+from operator import itemgetter
 from typing import Any, NoReturn
 
 import torch
@@ -18,6 +20,7 @@ from downpour._training._dense_optimizers import DenseOptimizers
 from downpour._training._group_owner import GroupOwner
 from downpour._training._groups import (
     DenseSource,
+    Group,
     Member,
     RuleSource,
     checked_rule,
@@ -30,6 +33,7 @@ from downpour._training._process_group import Point
 from downpour._training._scheduler import Scheduling
 from downpour._training._variables import Definition
 from downpour.errors import UsageError
+from downpour.nn._rows import discard_gradients
 
 _log = logging.getLogger("downpour")
 
@@ -176,8 +180,6 @@ class Optimizer(torch.optim.Optimizer):
 
     def _require_known_samples(self) -> None:
         """Fails if a schedule counts samples, but no embedding module or loader does."""
-        if self._model.embeddings or self._model.batch is not None:
-            return
         parts = (part for group in self._groups for part in group.parts)
         if self._scheduling.counts_samples or any(part.counts_samples for part in parts):
             raise UsageError(
@@ -268,9 +270,7 @@ class Optimizer(torch.optim.Optimizer):
             super().zero_grad(set_to_none)
             return
         # PyTorch's method takes several times as long.
-        for group in self.param_groups:
-            for parameter in group["params"]:
-                parameter.grad = None
+        discard_gradients(chain(*map(itemgetter("params"), self.param_groups)))
 
     @torch.compiler.disable
     def clip_grad_norm_(self, max_norm: float, *, others: Iterable[Tensor] = ()) -> Tensor:
@@ -378,8 +378,7 @@ class Optimizer(torch.optim.Optimizer):
             ClusterError: This or an earlier push failed.
             UsageError: A schedule counts samples, and such a model needs `samples` for that. Or
                 `torch.nn.utils` has clipped only this worker's part of a synchronous gradient, or
-                the program's scheduler has started over in a loader that resumes, or counts
-                only its own steps in one that other workers share.
+                a loader has resumed and the program's scheduler has started over.
         """
         samples = _check.optional_integer("samples", samples)
         result = None
@@ -395,23 +394,25 @@ class Optimizer(torch.optim.Optimizer):
             loss = _check.number("loss", loss)
         model = self._model
         model.step.require_job()
-        if self._has_overflowed():
+        if hasattr(self, "found_inf") and self._has_overflowed():
             model.step.skip_overflow()
             return result
         if (scale := getattr(self, "grad_scale", None)) is not None:
             for scaled in (param.grad for param in self.parameters() if param.grad is not None):
                 scaled.div_(scale.to(scaled.device))
-        if model.group is not None and model.group.is_counted_by_leader:
+        if (group := model.group) is not None and group.is_counted_by_leader:
             samples = 0
-        if samples is None:
+        if samples is None and not model.embeddings and model.batch is None:
             self._require_known_samples()
-        model.clipping.check(is_in_group=model.group is not None)
+        model.clipping.check(is_in_group=group is not None)
         self._scheduling.before_step(self, self._maximum)
         model.eval_mode.note_step()
-        self._send_rules()
-        self._send_rates()
-        for group in self._groups:
-            group.note_step()
+        is_plain = self._dense is None and len(self.param_groups) == len(self._groups)
+        if not (is_plain and all(map(Group.is_as_before, self._groups, self.param_groups))):
+            self._send_rules()
+            self._send_rates()
+            for own, entry in zip(self._groups, self.param_groups, strict=False):
+                own.note_step(entry)
         # A gradient scaler must lower its scale on every worker of a round that is skipped.
         awaits_round = hasattr(self, "found_inf") and model.native.is_in_fixed_round()
         model.step.push(loss, samples)

@@ -7,6 +7,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
 from dataclasses import dataclass
+from inspect import getattr_static
 from types import CellType, GeneratorType
 from typing import Any, Generic, TypeVar, cast
 
@@ -18,6 +19,7 @@ from downpour._training._model import AttachedModel
 from downpour.data._keys import Ids, Keys, flatten, is_nested, to_keys
 from downpour.errors import UsageError
 from downpour.nn import EmbeddingBagCollection
+from downpour.nn._batch_rows import Request
 from downpour.nn._jagged import Jagged, JaggedFeatures
 
 OwnBatch = TypeVar("OwnBatch")
@@ -35,7 +37,10 @@ def _wrapped(source: Iterator[object]) -> list[Iterator[object]]:
     for holder in holders:
         members = gc.get_referents(holder)
         if isinstance(holder, GeneratorType) and (frame := holder.gi_frame) is not None:
-            members += [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
+            names = frame.f_code.co_names
+            members += [*frame.f_locals.values(), *map(frame.f_globals.get, names)]
+            # A method may call `next(self.source)`.
+            members += [getattr_static(own, name, None) for own in members for name in names]
         for member in (own for own in members if id(own) not in seen):
             seen.add(id(member))
             if issubclass(kind := type(member), Iterator):
@@ -202,7 +207,7 @@ def _keys(model: AttachedModel, ids: BatchIds) -> list[Keys]:
     elif collections:
         jagged = Jagged(ids, None)
         for module in collections:
-            for table, own, _ in itertools.chain(*module.requests(jagged)):
+            for table, own in itertools.chain(*map(Request.by_table, module.requests(jagged))):
                 keys[table] = np.concatenate([keys[table], own])
     else:
         raise TypeError(f"ids must return a dictionary of IDs by table, got {type(ids).__name__}")

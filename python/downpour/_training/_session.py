@@ -160,7 +160,7 @@ class Session:
 
     @property
     def is_usable(self) -> bool:
-        return not self.is_closed and self._process == os.getpid()
+        return self._handle is not None and self._process == os.getpid()
 
     @property
     def schema(self) -> Schema | None:
@@ -261,9 +261,9 @@ class Session:
         """Returns the new dense values, unless a loop's next batch brings them."""
         _signals.exit_if_terminated()
         self._note_push()
-        tables, dense, loss = gradients
+        rows, dense, loss = gradients
         with profiled("downpour::push"):
-            return self.native.push(tables, dense, samples, loss, computation)
+            return self.native.push(rows, dense, samples, loss, computation)
 
     def push_later(
         self,
@@ -303,7 +303,8 @@ class Session:
 
     def finish_push(self) -> None:
         """Like `await_push`, but fails if the engine has refused the step, as for a NaN."""
-        self.await_push()
+        if self.late_push is not None:
+            self.await_push()
         error, self._late_error = self._late_error, None
         if error is not None:
             raise error

@@ -20,7 +20,7 @@ from downpour._training._network import NetworkChecks
 from downpour._training._session import Session
 from downpour._training._step import Step
 from downpour.errors import CheckpointError, ClusterError, NotFoundError, UsageError
-from downpour.nn._rows import TableRows
+from downpour.nn._rows import Tables
 from downpour.nn._stamp import Checkpoint, Stamp, checksum
 from downpour.nn._unsaved import UnsavedEntry
 
@@ -38,7 +38,7 @@ class Model(Protocol):
 
     module: nn.Module
     trains: bool
-    tables: dict[str, TableRows]
+    tables: Tables
     mirror: Mirror
     step: Step
     network: NetworkChecks

@@ -5,17 +5,18 @@ serves the model while it computes, and `Step.push` returns the gradients. Only 
 which batches those belong to.
 
 On a GPU, a step may end before its gradients have reached the host (`LatePush`), so that the device
-computes it while the program launches the next one. docs/internals/gpu-steps.md has the rules.
+computes it while the program launches the next one. docs/internals/step.md has the rules.
 """
 
 import math
 import warnings
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from itertools import chain
+from itertools import chain, compress, starmap
+from operator import attrgetter
 from typing import Protocol
 
 import numpy as np
@@ -26,18 +27,18 @@ from torch import Tensor, nn
 from downpour import _native
 from downpour._base import _torch_private
 from downpour._base._device import Download, Floats, Upload, download, split
-from downpour._base._torch_private import own_tensor, profiled
+from downpour._base._torch_private import profiled
 from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
-from downpour._training._late_push import Gradients, TableUpdate
-from downpour._training._mirror import Mirror, Reading
+from downpour._training._late_push import Gradients, RowUpdate
+from downpour._training._mirror import Mirror
 from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
 from downpour._training._variables import Variable
 from downpour._training._writes import Layers
 from downpour.errors import ClusterError, NonFiniteError, UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection, pull_rows
-from downpour.nn._rows import EmbeddingModule, TableRows, row_gradients
+from downpour.nn._rows import EmbeddingModule, TableRows, Tables, requires_grad
 
 #: The interval in steps at which the largest buffers are compared.
 _COMPARE_ALL_STEPS = 100
@@ -67,6 +68,10 @@ class State(Enum):
     PUSHED_AND_OPEN = auto()
 
 
+#: The states in which the dense weights lack the last push.
+_BEHIND = (State.PUSHED, State.PUSHED_AND_OPEN)
+
+
 class Step:
     """Serves a model's lookups, pushes its gradients, and decides when its dense weights change.
 
@@ -79,7 +84,7 @@ class Step:
         mirror: Mirror,
         layers: Layers,
         embeddings: Sequence[EmbeddingModule],
-        tables: Mapping[str, TableRows],
+        tables: Tables,
         items: SharedItems | None,
     ) -> None:
         self._session = session
@@ -87,7 +92,6 @@ class Step:
         self._layers = layers
         self._embeddings = embeddings
         self._tables = tables
-        self._dims = {name: rows.table.dim for name, rows in tables.items()}
         self._items = items
         self._state = State.DETACHED
         self.pushes = 0
@@ -134,7 +138,7 @@ class Step:
     @property
     def is_live(self) -> bool:
         """Whether the model is attached to a job that this process can still use."""
-        return self.is_attached and self._session.is_usable
+        return self._state is not State.DETACHED and self._session.is_usable
 
     @property
     def is_open(self) -> bool:
@@ -146,12 +150,8 @@ class Step:
         return self.is_open or self._batch_rows is not None
 
     @property
-    def _is_behind(self) -> bool:
-        return self._state in (State.PUSHED, State.PUSHED_AND_OPEN)
-
-    @property
     def has_gradients(self) -> bool:
-        return any(rows.has_gradient for rows in self._tables.values())
+        return bool(self._tables.joint or (self._tables.held and self._tables.with_gradients()))
 
     @property
     def awaits_push(self) -> bool:
@@ -184,7 +184,7 @@ class Step:
     def require_job(self) -> _native.Job:
         """Returns the job, or fails if it is closed or has another model."""
         native = self._session.native
-        if not self.is_attached:
+        if self._state is State.DETACHED:
             raise UsageError(
                 "this model or optimizer was replaced by a later call of job.optimizer() or "
                 "job.attach(); use that one. To train several models in one job, combine them "
@@ -211,11 +211,7 @@ class Step:
         if self.is_attached:
             self._session.await_push()
             self._end(State.DETACHED)
-            self._close_tables()
-
-    def _close_tables(self) -> None:
-        for rows in self._tables.values():
-            rows.close()
+            self._tables.close()
 
     def overwrite(self, values: Sequence[Floats]) -> None:
         """Gives the model the job's dense values, whatever has happened to its own."""
@@ -223,18 +219,16 @@ class Step:
         self._step_values = {}
         self._is_inexact = False
         self._mirror.load_exact_buffers(self.require_job().read_dense)
-        for rows in self._tables.values():
-            rows.mark_as_unchanged()
+        self._tables.mark_as_unchanged()
         self._state = State.OPEN if self.is_open else State.READY
 
     def frozen(self) -> dict[str, bool]:
         """Returns for each table and served weight whether it has `requires_grad=False`."""
-        parameters = self._mirror.served_weights
-        frozen = {variable.name: not variable.tensor.requires_grad for variable in parameters}
+        served = self._mirror.served_tensors()
+        frozen = {variable.name: not tensor.requires_grad for variable, tensor in served.items()}
         for module in self._embeddings:
-            for attribute, table in module.definitions.items():
-                is_frozen = not own_tensor(module, attribute).requires_grad
-                frozen[table.name] = frozen.get(table.name, True) and is_frozen
+            for table, trains in zip(module.definitions.values(), module.trainable(), strict=True):
+                frozen[table.name] = frozen.get(table.name, True) and not trains
         return frozen
 
     # The events of a loop.
@@ -263,10 +257,11 @@ class Step:
 
     def receive(self, loop: Loop, on_wait: Callable[[], None] | None = None) -> Event:
         """Drops the rows of the last batch, and waits for the loop's next event."""
-        self.drop_batch_rows()
+        self._batch_rows = None
         # An evaluation may run in the middle of a training step.
         trains = self._session.is_training_with(loop)
-        self._read_now()
+        if self._later_reads:
+            _deliver(download(self._take_later_reads()))
         event = loop.receive(self._passes.take() if trains else Computation(), on_wait)
         if trains and not isinstance(event, _native.LoopStep):
             try:
@@ -291,22 +286,22 @@ class Step:
         with profiled("downpour::upload"):
             upload = Upload()
             device = self._embeddings[0].rows_device if self._embeddings else torch.device("cpu")
-            rows = BatchRows(received, self._dims, device, upload)
+            rows = BatchRows(received, device, upload)
             if move is not None:
                 move(upload)
-            dense = None
             # Gradients that accumulate over several batches refer to the same dense weights.
             accumulates = trains and self._state is State.OPEN
-            if received.pulled_dense is not None and not accumulates:
-                dense = upload.add_source(received.pulled_dense, self._mirror.device)
+            dense = None if accumulates else received.dense
+            joined: list[Tensor] = []
+            if dense is not None:
+                upload.add(torch.from_numpy(dense[0]), self._mirror.device, joined.append)
             upload.send(overlaps=True)
             if dense is not None:
-                values = split(dense.host, dense.sizes)
-                self._load_dense(values, is_of_step=trains, joined=dense.tensor)
+                self._load_dense(split(*dense), is_of_step=trains, joined=joined[0])
             if trains:
                 # Statistics that change several times per step would overshoot after a missed one.
                 may_overshoot = accumulates and bool(self._mirror.buffers)
-                self._may_overlap = received.depth > 1 and not may_overshoot
+                self._may_overlap = received.may_defer and not may_overshoot
             self._batch_rows = rows
             self._is_batch_inexact = trains and self._session.native.steps_differ_from_model()
 
@@ -339,7 +334,7 @@ class Step:
 
     def prepare_own_loop(self) -> None:
         """Precedes each call with which the engine may start a loop on the program's batches."""
-        if not (self.has_pushed or self.is_open):
+        if not (self.pushes or self.is_open):
             self.before_training()
 
     # The events of a forward and a backward pass.
@@ -350,16 +345,12 @@ class Step:
         if records:
             self._passes.note_forward()
         if is_root or (records and not self._has_forward_begun):
-            if not self.is_open:
+            if self._mirror.has_buffers and not self.is_open:
                 self._mirror.before_forward(is_step=records)
             self._has_forward_begun = records
 
     def lookup(
-        self,
-        groups: Sequence[Sequence[Request]],
-        trains: bool,
-        evaluates: bool,
-        module: EmbeddingModule,
+        self, requests: Sequence[Request], trains: bool, evaluates: bool, device: torch.device
     ) -> list[Selection]:
         """Takes the rows from those of the batch, or else from the engine in one round trip."""
         native = self.require_job()
@@ -374,27 +365,31 @@ class Step:
             else:
                 exact = evaluates and self._is_batch_inexact
             rows = None if exact else self._batch_rows
-            selections = [] if rows is None else list(filter(None, map(rows.select, groups)))
-            if len(selections) < len(groups):
+            selections = []
+            for request in requests:
+                dim = self._tables[request.tables[0]].table.dim
+                if rows is not None and (found := rows.select(request, dim)) is not None:
+                    selections.append(found)
+            if len(selections) < len(requests):
                 try:
-                    selections = pull_rows(native, groups, trains, exact, module.rows_device)
+                    selections = pull_rows(native, requests, trains, exact, device)
                 except ClusterError:
                     self._session.training.is_interrupted |= trains
                     raise
         if trains:
             self.begin()
-            for request in chain.from_iterable(groups):
-                if request.table in self._possible_codes:
-                    self._possible_codes[request.table] = request
+            for request in requests if self._possible_codes else ():
+                possible = self._possible_codes.keys() & request.tables
+                self._possible_codes.update(dict.fromkeys(possible, request))
         if trains or torch.is_grad_enabled():
             self._passes.note_forward()
         return selections
 
     def begin(self) -> None:
-        self._state = State.PUSHED_AND_OPEN if self._is_behind else State.OPEN
+        self._state = State.PUSHED_AND_OPEN if self._state in _BEHIND else State.OPEN
 
-    def note_backward(self, lookups: Sequence[Request], table: TableRows) -> None:
-        self._passes.note_backward(lookups, table)
+    def note_backward(self, lookup: Request, table: TableRows) -> None:
+        self._passes.note_backward(lookup, table)
 
     def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
         """Returns the lengths of bags on the device, if they have come with the batch."""
@@ -423,30 +418,29 @@ class Step:
         reads, self._later_reads = self._later_reads, {}
         return reads
 
-    def _read_now(self) -> None:
-        if self._later_reads:
-            _deliver(download(self._take_later_reads()))
-
     # The events of an optimizer.
 
     def gradients(self) -> list[Tensor]:
         """Returns the gradients that a push would send."""
-        rows = (own.gradient for own in row_gradients(self._tables.values()))
+        rows = (own.gradient for own in self._tables.gradients())
         return [*rows, *self._dense_gradients().values()]
 
-    def _read_rows(self, transfer: Download) -> Callable[[], list[TableUpdate]]:
-        """Returns a function that has each table's gradient once `transfer` has been received."""
-        blocks = row_gradients(self._tables.values())
-        arrays = transfer.add({index: own.gradient for index, own in enumerate(blocks)})
-        keys = [own.rows for own in blocks]
-        return lambda: [part for at, own in enumerate(keys) for part in own.by_table(arrays[at])]
+    def _read_rows(self, transfer: Download) -> Callable[[], list[RowUpdate]]:
+        """Returns a function that has the tables' gradients once `transfer` has been received."""
+        # The engine sends a gradient while the program goes on, and perhaps changes it.
+        found = self._tables.gradients(copies_held=True)
+        rows = list(map(attrgetter("rows"), found))
+        arrays = transfer.add(dict(enumerate(map(attrgetter("gradient"), found))))
+        return lambda: [
+            RowUpdate(own.names, own.counts, own.keys, arrays[at]) for at, own in enumerate(rows)
+        ]
 
     def _dense_gradients(self) -> dict[int, Tensor]:
-        parameters = set(self._mirror.served_weights)
+        served = self._mirror.served_tensors()
         return {
             index: gradient
             for index, variable in enumerate(self._mirror.variables)
-            if variable in parameters and (gradient := variable.tensor.grad) is not None
+            if variable in served and (gradient := served[variable].grad) is not None
         }
 
     def averaged_norm(self) -> float | None:
@@ -465,7 +459,6 @@ class Step:
     def push(self, loss: Tensor | float | None, samples: int | None) -> None:
         """Ends the step, and sends its gradients and the changes of its buffers."""
         native = self.require_job()
-        self._close_tables()
         try:
             if self._is_void:
                 self._drop(native)
@@ -473,13 +466,9 @@ class Step:
                 self._send(native, loss, samples)
         except BaseException:
             # The program may look at the gradients of a step that has failed, or discard them.
-            self._divide_gradients()
+            self._tables.close()
             self._session.training.is_interrupted = True
             raise
-
-    def _divide_gradients(self) -> None:
-        for rows in self._tables.values():
-            rows.divide()
 
     def _drop(self, native: _native.Job) -> None:
         self._is_void = native.drop_step()
@@ -495,20 +484,31 @@ class Step:
         with profiled("downpour::download"):
             transfer = Download()
             host_loss = _read_loss(transfer, loss)
-            reads = transfer.add(self._take_later_reads())
+            reads = transfer.add(self._take_later_reads()) if self._later_reads else {}
             row_updates = self._read_rows(transfer)
-            dense = self._mirror.read(transfer, with_counts=self._compares_all_buffers)
+            served = self._mirror.served_tensors()
+            compares_all = (self.pushes + 1) % _COMPARE_ALL_STEPS == 0
+            dense = self._mirror.read(served, transfer, with_counts=compares_all)
             if self.owner is not None:
                 self.owner.read(transfer)
             is_late = self._may_overlap and self.owner is None and transfer.start()
             # The device has this step to work on, so waiting for the earlier one leaves it busy.
-            self.finish_push()
-            is_late &= not self._mirror.must_push_at_once
+            self._session.finish_push()
+            is_late = is_late and not self._mirror.must_push_at_once
             if not is_late:
                 transfer.receive()
                 _deliver(reads)
-        self._check_step(native, None if is_late else dense)
-        item_updates = [] if self._items is None else self._items.updates()
+        self._layers.check()
+        self._mirror.check_before_push(served, None if is_late else dense)
+        self._check_tables(native)
+        tables = map(EmbeddingModule.trainable, self._embeddings)
+        are_trainable = chain(map(requires_grad, served.values()), *tables)
+        if self._frozen_steps or not all(are_trainable):
+            self._report_newly_frozen(native)
+        if self._mirror.exact_buffers:
+            counts = self._mirror.counts_on_devices()
+            self._mirror.store_exact_buffers(not compares_all, skipped=counts)
+        item_updates = list(starmap(RowUpdate.copied, self._items.updates() if self._items else ()))
         if samples is None:
             samples = min((self._samples or self._abandoned_samples).values(), default=1)
         if not is_late:
@@ -527,20 +527,13 @@ class Step:
 
         self._push_later(transfer, gradients, on_arrival, samples)
 
-    def _check_step(self, native: _native.Job, dense: Reading | None) -> None:
-        self._layers.check()
-        self._mirror.check_before_push(dense)
-        self._check_tables()
-        self._require_exact_codes(native)
-        self._warn_of_missing_gradients()
-        self._report_newly_frozen(native)
-        if self._mirror.exact_buffers:
-            counts = self._mirror.counts_on_devices()
-            self._mirror.store_exact_buffers(not self._compares_all_buffers, skipped=counts)
-
-    @property
-    def _compares_all_buffers(self) -> bool:
-        return (self.pushes + 1) % _COMPARE_ALL_STEPS == 0
+    def _check_tables(self, native: _native.Job) -> None:
+        self._tables.check_unchanged()
+        trained = self._tables.with_gradients()
+        if self._possible_codes:
+            self._require_exact_codes(native, trained)
+        if len(trained) < len(self._tables):
+            self._warn_of_missing_gradients(trained)
 
     def _push_later(
         self,
@@ -549,7 +542,7 @@ class Step:
         on_arrival: Callable[[], None],
         samples: int,
     ) -> None:
-        tables = [name for name, rows in self._tables.items() if rows.has_gradient]
+        tables = [rows.table.name for rows in self._tables.with_gradients()]
         trained = (tables, list(self._dense_gradients()))
         computation = self._end_for_push()
         late = self._session.push_later(trained, transfer, gradients, samples, computation)
@@ -566,14 +559,15 @@ class Step:
 
     def _push_now(
         self,
-        tables: Sequence[TableUpdate],
-        items: Sequence[TableUpdate],
+        tables: Sequence[RowUpdate],
+        items: Sequence[RowUpdate],
         updates: Sequence[tuple[int, Floats]],
         samples: int,
     ) -> None:
-        self._assign_between_rounds()
+        if self._mirror.has_buffers:
+            self._assign_between_rounds()
         if self.owner is not None:
-            has_finite_rows = all(np.isfinite(values).all() for _, _, values in tables)
+            has_finite_rows = all(np.isfinite(own.gradient).all() for own in tables)
             is_finite = has_finite_rows and math.isfinite(self._last_loss or 0)
             with profiled("downpour::dense_step"):
                 applies = self.owner.agree(is_finite)
@@ -587,13 +581,16 @@ class Step:
         self._note_push(self._session.push(gradients, samples, computation))
 
     def _step_owner(
-        self, owner: DenseOwner, applies: bool, tables: Sequence[TableUpdate]
-    ) -> Sequence[TableUpdate]:
+        self, owner: DenseOwner, applies: bool, tables: Sequence[RowUpdate]
+    ) -> Sequence[RowUpdate]:
         """Returns the gradients of the rows, which a hook of the owner's optimizers may clip."""
-        self._divide_gradients()
         versions = self._gradient_versions()
         owner.step(applies)
-        if self._gradient_versions() == versions:
+        # Such a hook runs after the mean over the ranks.
+        self._tables.was_clipped_locally = False
+        # What the program holds on the CPU may change without a trace, even after the step.
+        held = self._tables.gradients() if self._tables.held else []
+        if self._gradient_versions() == versions and not any(own.gradient.is_cpu for own in held):
             return tables
         transfer = Download()
         changed = self._read_rows(transfer)
@@ -601,20 +598,21 @@ class Step:
         return changed()
 
     def _gradient_versions(self) -> list[tuple[int, int]]:
-        gradients = (own.gradient for own in row_gradients(self._tables.values()))
+        gradients = (own.gradient for own in self._tables.gradients())
         return [(own.data_ptr(), _torch_private.version(own)) for own in gradients]
 
     def _end_for_push(self) -> Computation:
         self._passes.note_step()
         self._may_overlap = False
         # The step is over even if its push fails.
-        self._end(State.PUSHED if self._is_behind else State.READY)
+        self._end(State.PUSHED if self._state in _BEHIND else State.READY)
         return self._passes.take()
 
     def _note_push(self, weights: Sequence[Floats] | None) -> None:
         self._state = State.PUSHED
         self.pushes += 1
-        self._load_dense(weights, is_of_step=True)
+        if weights is not None:
+            self._load_dense(weights, is_of_step=True)
         if self.owner is not None:
             self.owner.after_push()
 
@@ -641,7 +639,7 @@ class Step:
         self._mirror.store_deferred_assignments()
         self._mirror.keep_statistics()
         samples = self._samples.copy() or self._abandoned_samples
-        self._end(State.PUSHED if self._is_behind else State.READY)
+        self._end(State.PUSHED if self._state in _BEHIND else State.READY)
         self._abandoned_samples = samples
         self.forget_rows()
 
@@ -663,9 +661,9 @@ class Step:
             self._abandoned_samples = Counter()
         if self._items is not None:
             self._items.end_step()
-        self._mirror.mark_buffers_as_shared()
-        for rows in self._tables.values():
-            rows.release()
+        for buffer in self._mirror.buffers:
+            buffer.mark_as_shared()
+        self._tables.release()
 
     def _report_newly_frozen(self, native: _native.Job) -> None:
         """Tells the job what is frozen. A push unfreezes the variables that have a gradient.
@@ -673,27 +671,27 @@ class Step:
         A program may freeze parts in turn at every step, so a variable is reported again only once
         it has stayed frozen.
         """
-        frozen = {name for name, is_frozen in self.frozen().items() if is_frozen}
-        if not (frozen or self._frozen_steps):
-            return
+        states = self.frozen()
+        frozen = set(compress(states, states.values()))
         self._frozen_steps = Counter({name: self._frozen_steps[name] + 1 for name in frozen})
         lasting = {name for name in frozen if self._frozen_steps[name] == _LASTING_FREEZE_STEPS}
         if new := (frozen - self._reported_frozen) | lasting:
             native.declare_frozen(dict.fromkeys(new, True))
             self._reported_frozen |= new
 
-    def _require_exact_codes(self, native: _native.Job) -> None:
+    def _require_exact_codes(self, native: _native.Job, trained: Container[TableRows]) -> None:
         """Fails if compression has rounded the whole numbers of a table that gets no gradient."""
         for name, request in list(self._possible_codes.items()):
             rows = self._tables[name]
-            if rows.has_gradient:
+            if rows in trained:
                 del self._possible_codes[name]
-            elif request and rows.expects_gradient and native.steps_differ_from_model():
-                [(_, _, exact, _)] = native.lookup([[request]], False, True)
+            elif request and rows in self._tables.expected and native.steps_differ_from_model():
+                own = Request.of(name, dict(request.by_table())[name], request.padding)
+                [(_, _, exact, _)] = native.lookup([own], False, True)
                 if not np.array_equal(exact, exact.round()):
                     del self._possible_codes[name]
                     continue
-                [(_, _, rounded, _)] = native.lookup([[request]], False, False)
+                [(_, _, rounded, _)] = native.lookup([own], False, False)
                 if not np.array_equal(exact, rounded):
                     raise UsageError(
                         f"table {name!r} has whole numbers and gets no gradient, but compression "
@@ -701,14 +699,12 @@ class Step:
                         "module with requires_grad_(False), which keeps them exact"
                     )
 
-    def _warn_of_missing_gradients(self) -> None:
-        missing = [rows for rows in self._tables.values() if not rows.has_gradient]
-        if not missing:
-            return
-        trainable = [rows for rows in self._tables.values() if rows.parameter.requires_grad]
-        missing = [rows for rows in missing if rows.parameter.requires_grad]
+    def _warn_of_missing_gradients(self, trained: Container[TableRows]) -> None:
+        with _torch_private.ignoring_subclasses():
+            trainable = [rows for rows in self._tables.values() if rows.parameter.requires_grad]
+        missing = [rows for rows in trainable if rows not in trained]
         if len(missing) < len(trainable):
-            missing = [rows for rows in missing if rows.expects_gradient]
+            missing = [rows for rows in missing if rows in self._tables.expected]
         if missing and self.pushes_rows():
             warnings.warn(
                 f"the rows of {', '.join(repr(rows.table.name) for rows in missing)} got no "
@@ -779,7 +775,7 @@ class Step:
         """Fails if the program has changed the model in a way that the job cannot keep."""
         self._layers.check()
         self._mirror.check_unchanged()
-        self._check_tables()
+        self._tables.check_unchanged()
 
     @property
     def _is_in_progress(self) -> bool:
@@ -809,7 +805,7 @@ class Step:
 
     def resume_training(self) -> None:
         """Undoes `make_exact`. Gradients of the average would be several times as stale."""
-        if self.is_live and self._step_values and not self._is_inexact:
+        if self._step_values and not self._is_inexact and self.is_live:
             self._mirror.reload_parameters(
                 lambda names: [self._step_values[name] for name in names]
             )
@@ -828,9 +824,9 @@ class Step:
         native = self.require_job()
         mirror = self._mirror
         if not self.has_gradients:
-            self._close_tables()
+            self._tables.close()
         mirror.check_unchanged()
-        self._check_tables()
+        self._tables.check_unchanged()
         self._find_assignments()
         values = native.refresh()
         self._load_dense(values, keep_buffers)
@@ -838,10 +834,6 @@ class Step:
         if values is not None:
             mirror.load_exact_buffers(native.read_dense)
         self.make_exact()
-
-    def _check_tables(self) -> None:
-        for rows in self._tables.values():
-            rows.check_unchanged()
 
     def _load_dense(
         self,
@@ -855,7 +847,7 @@ class Step:
         self._mirror.check_before_write()
         # A step looks at the tables before its push.
         if not is_of_step:
-            self._check_tables()
+            self._tables.check_unchanged()
         has_gradients = self.has_gradients
         if self._mirror.has_buffers:
             # The step's download tells whether the program has set those statistics.
@@ -875,7 +867,7 @@ class Step:
         if self._is_inexact:
             names = (variable.name for variable in self._mirror.variables)
             self._step_values = dict(zip(names, values, strict=True))
-        if self._is_behind:
+        if self._state in _BEHIND:
             self._state = State.OPEN if has_gradients else State.READY
             self._has_forward_begun = has_gradients
 

@@ -8,6 +8,7 @@ from numpy.typing import ArrayLike, NDArray
 from downpour._base import _check
 from downpour._training._session import Session
 from downpour.data._keys import Ids, Keys, checked_rows, to_keys
+from downpour.nn._batch_rows import Request
 
 
 class Table:
@@ -52,7 +53,7 @@ class Table:
         An ID that was never trained or written has its initial value.
         """
         keys = self._keys(ids)
-        request = [(self.name, keys.ravel(), None)]
+        request = Request.of(self.name, keys.ravel())
         native = self._session.native
         [(_, _, rows, positions)] = native.lookup(
             [request], False, native.steps_differ_from_model()

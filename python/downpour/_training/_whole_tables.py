@@ -8,6 +8,7 @@ from torch import Tensor
 
 from downpour._training._session import Session
 from downpour.errors import UsageError
+from downpour.nn._batch_rows import Request
 from downpour.nn._rows import RowIds, TableDefinition
 
 #: A read needs several times its size in buffers, so a large one is made in parts.
@@ -52,7 +53,7 @@ class WholeTables:
             part = ids[start : start + part_rows]
             keys = np.arange(part.start, part.stop) if isinstance(part, range) else part
             self._session.key_kinds.check(table.name, keys, "weight")
-            request = [(table.name, keys, zeroed)]
+            request = Request.of(table.name, keys, zeroed)
             [(_, _, values, positions)] = self._session.native.lookup([request], False, True)
             rows[start : start + part_rows] = values.reshape(-1, table.dim)[positions]
         return torch.from_numpy(rows)

@@ -2,6 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import chain
+from operator import attrgetter, is_
 
 import torch
 from torch import Tensor, nn
@@ -10,8 +12,8 @@ from downpour._base import _torch_private
 from downpour.errors import UsageError
 
 
-def _layout(tensors: Sequence[Tensor]) -> list[tuple[torch.device, torch.dtype, int]]:
-    return [(tensor.device, tensor.dtype, tensor.numel()) for tensor in tensors]
+def _layout(tensors: Sequence[Tensor]) -> list[tuple[torch.device, torch.dtype, torch.Size]]:
+    return list(map(attrgetter("device", "dtype", "shape"), tensors))
 
 
 class WriteDetector:
@@ -60,7 +62,8 @@ class WriteDetector:
         changed = []
         for device, indices in self._indices.items():
             if self._is_changed[device].any():
-                parts = self._is_changed[device].split([self._layout[at][2] for at in indices])
+                sizes = [self._layout[at][2].numel() for at in indices]
+                parts = self._is_changed[device].split(sizes)
                 changed += [at for at, part in zip(indices, parts, strict=True) if part.any()]
         return changed
 
@@ -76,19 +79,18 @@ class Layers:
             for prefix, module in self._layers.items()
             for path, _ in module.named_parameters(prefix, recurse=False)
         ]
-        #: Each module, with the IDs of the members that the last check has seen.
-        self._seen: list[tuple[nn.Module, list[int]]] = []
-        #: Those members, so that no others get their IDs.
-        self._members: list[object] = []
+        #: The modules of the last check, and the members that it has seen.
+        self._checked: list[nn.Module] = []
+        self._members: list[object] = [None]
 
     def check(self) -> None:
         """Fails if a layer or a weight was replaced. This is fast if nothing has changed."""
-        if self._seen and all([*map(id, _members(module))] == ids for module, ids in self._seen):
+        members = _members(self._checked)
+        if len(members) == len(self._members) and all(map(is_, members, self._members)):
             return
         self._check_all()
-        modules = {*self._root.modules(), *self._layers.values()}
-        self._members = [member for module in modules for member in _members(module)]
-        self._seen = [(module, [*map(id, _members(module))]) for module in modules]
+        self._checked = list({*self._root.modules(), *self._layers.values()})
+        self._members = _members(self._checked)
 
     def _check_all(self) -> None:
         for path, module in self._root.named_modules():
@@ -107,9 +109,10 @@ class Layers:
                 )
 
 
-def _members(module: nn.Module) -> list[object]:
-    children, parameters = _torch_private.own_members(module)
-    return [*children, *children.values(), *parameters, *parameters.values()]
+def _members(modules: Sequence[nn.Module]) -> list[object]:
+    """Returns the names and the values of all their children and parameters."""
+    named = list(chain.from_iterable(map(_torch_private.own_members, modules)))
+    return [*chain(*named), *chain(*map(dict.values, named))]
 
 
 def _has_weights(module: nn.Module) -> bool:

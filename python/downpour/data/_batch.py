@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
+from operator import attrgetter, itemgetter, or_
 from typing import NamedTuple, NoReturn
 
 import numpy as np
@@ -17,6 +18,8 @@ from downpour._base import _torch_private
 from downpour._base._device import Floats, Upload
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
+
+_name = attrgetter("name")
 
 
 class Bags(NamedTuple):
@@ -95,30 +98,30 @@ class Batch:
         size = columns.size
         self.features = schema.features
         self.number_names = schema.numbers
-        self.parallel = {own.name: own for own in schema.parallel}
+        self.parallel = dict(zip(map(_name, schema.parallel), schema.parallel, strict=True))
         self.spec = schema.spec
         values = torch.from_numpy(columns.values)
-        weights = _optional(columns.value_weights)
-        pairs = zip(schema.features, columns.weighted, strict=True)
-        self._weighted: list[bool] = [feature.weighted or found for feature, found in pairs]
+        arrays: list[NDArray[np.generic]] = [columns.times, columns.parallel_floats]
+        arrays = [array.reshape(size or 1, -1) for array in arrays]
+        arrays += [columns.value_weights, columns.weights, columns.users, columns.groups]
+        optional = [torch.from_numpy(array) if array.size else None for array in arrays]
+        self._times, self._parallel_floats = optional[:2]
+        weights, self.weights, self.users, self.groups = optional[2:]
+        declared = map(attrgetter("weighted"), schema.features)
+        self._weighted: list[bool] = list(map(or_, declared, columns.weighted))
         if weights is None and any(self._weighted):
             weights = torch.ones(len(values), device="cpu")
-        names = [feature.name for feature in schema.features]
+        names = list(map(_name, schema.features))
         self.sparse = SparseFeatures(names, values, torch.from_numpy(columns.lengths), weights)
         self.numbers = torch.from_numpy(columns.numbers.reshape(size, len(schema.numbers)))
         self.missing_numbers = torch.from_numpy(columns.missing_numbers.reshape(self.numbers.shape))
         self._passthrough_types = schema.passthrough
         self._passthrough = columns.passthrough
-        self._times = _optional_matrix(columns.times, size)
-        self._parallel_floats = _optional_matrix(columns.parallel_floats, size)
         matrix = columns.labels.reshape(size, len(schema.labels))
         #: The values of each label, which stay on the host.
         self.host_labels: dict[str, Floats] = dict(zip(schema.labels, matrix.T, strict=True))
         self.labels = torch.from_numpy(columns.labels if len(schema.labels) == 1 else matrix)
-        self.weights = _optional(columns.weights)
         self._loss_weights: Tensor | None = None
-        self.users = _optional(columns.users)
-        self.groups = _optional(columns.groups)
         self.epoch = columns.epoch
         #: The floats that the loader has moved to a device.
         self.moved: list[Moved] = []
@@ -130,8 +133,8 @@ class Batch:
             np.zeros(size, np.uint64),
         )
         extents = columns.extents
-        self._starts = list(accumulate((count for count, _ in extents), initial=0))
-        self.longest = [longest for _, longest in extents]
+        self._starts = list(accumulate(map(itemgetter(0), extents), initial=0))
+        self.longest = list(map(itemgetter(1), extents))
 
     @property
     def loss_weights(self) -> Tensor | None:
@@ -316,14 +319,6 @@ class Batch:
             }
             vars(owner).update({name: change(tensor) for name, tensor in tensors.items()})
         return batch
-
-
-def _optional(array: NDArray[np.generic]) -> Tensor | None:
-    return torch.from_numpy(array) if array.size else None
-
-
-def _optional_matrix(array: NDArray[np.generic], rows: int) -> Tensor | None:
-    return torch.from_numpy(array.reshape(rows, -1)) if array.size else None
 
 
 def move_floats(batch: Batch, device: torch.device, upload: Upload) -> None:

@@ -5,6 +5,7 @@ import decimal
 import numbers
 import uuid
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any, TypeGuard, cast
 
 import numpy as np
@@ -195,6 +196,23 @@ class KeyKinds:
         if table in self._plain:
             raise self._conflict(table, "schema")
         self._hashed.add(table)
+
+    def check_all(
+        self,
+        tables: Sequence[str],
+        keys: Keys,
+        counts: Sequence[int],
+        padding: int | None,
+        argument: str,
+    ) -> None:
+        """Like `check`, for the keys of several tables in turn."""
+        if keys.size == 0 or self._plain.issuperset(tables):
+            return
+        starts = list(accumulate(counts, initial=0))
+        for at, first in enumerate(keys.take(starts[:-1], mode="clip").tolist()):
+            is_suspect = 0 <= first < 2**32 or first in (padding, _native.PADDING)
+            if is_suspect and tables[at] not in self._plain:
+                self.check(tables[at], keys[starts[at] : starts[at + 1]], argument, padding)
 
     def check(self, table: str, keys: Keys, argument: str, padding: int | None = None) -> None:
         if table in self._plain or keys.size == 0:

@@ -176,7 +176,7 @@ class _SingleTable(EmbeddingModule):
     def find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
         keys = to_keys(input, self.name, "input")
-        [found] = self._lookup([[Request(self.name, flatten(keys), self.padding_key)]], "input")
+        [found] = self._lookup([Request.of(self.name, flatten(keys), self.padding_key)], "input")
         if is_transposed(keys):
             return found._replace(positions=found.positions.view(keys.T.shape).t())
         return found._replace(positions=found.positions.view(keys.shape))
@@ -344,8 +344,8 @@ class EmbeddingBag(_SingleTable):
             check_weights("per_sample_weights", weights, keys.shape)
             if self.mode != "sum":
                 raise ValueError(f"per_sample_weights requires mode='sum', not {self.mode!r}")
-        request = Request(self.name, keys.ravel(), self.padding_key)
-        [found] = self._lookup([[request]], "input")
+        request = Request.of(self.name, keys.ravel(), self.padding_key)
+        [found] = self._lookup([request], "input")
         self._count_samples(len(starts))
         return pool(found, starts, self.mode, None if weights is None else weights.flatten())
 
@@ -418,8 +418,9 @@ class _Group(NamedTuple):
     """The tables of one dimension, with their uses one table after the other."""
 
     dim: int
-    #: The features of each table.
-    tables: dict[str, list[str]]
+    tables: list[str]
+    #: The number of uses of each table.
+    uses: list[int]
     outputs: list[int]
     features: list[str]
     poolings: list[str]
@@ -429,7 +430,8 @@ class _Group(NamedTuple):
         uses = [use for own in tables.values() for use in own]
         return _Group(
             dim,
-            {table: [use.feature for use in own] for table, own in tables.items()},
+            list(tables),
+            list(map(len, tables.values())),
             [use.output for use in uses],
             [use.feature for use in uses],
             [use.pooling for use in uses],
@@ -545,12 +547,9 @@ class EmbeddingBagCollection(EmbeddingModule):
         """Returns whether the input has one weight per ID."""
         return self._is_weighted
 
-    def requests(self, jagged: Jagged) -> list[list[Request]]:
-        """Returns the keys of each table, in groups of one dimension."""
-        return [
-            [Request(table, jagged.keys(table, names)) for table, names in group.tables.items()]
-            for group in self._groups
-        ]
+    def requests(self, jagged: Jagged) -> list[Request]:
+        """Returns the keys for the tables of each dimension."""
+        return [jagged.request(own.tables, own.uses, own.features) for own in self._groups]
 
     @interceptable
     def forward(self, features: JaggedFeatures) -> KeyedTensor:
@@ -562,12 +561,12 @@ class EmbeddingBagCollection(EmbeddingModule):
         results = self._lookup(self.requests(jagged), "features")
         self._count_samples(jagged.batch_size)
         parts: dict[int, Tensor] = {}
-        for (dim, _, indices, names, poolings), found in zip(self._groups, results, strict=True):
-            lengths = jagged.lengths(names)
+        for (dim, *_, indices, names, poolings), found in zip(self._groups, results, strict=True):
             if jagged.is_one_hot(names):
-                positions = found.positions.view(lengths.shape).t()
-                pooled = pool(found._replace(positions=positions))
+                positions = found.positions.view(len(names), jagged.batch_size).t()
+                pooled = pool(Found(found.rows, positions, found.padding))
             else:
+                lengths = jagged.lengths(names)
                 sizes = self._lengths(lengths)
                 weights = jagged.coefficients(names, poolings, found, sizes)
                 starts = sizes.cumsum(0) - sizes

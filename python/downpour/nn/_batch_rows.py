@@ -4,8 +4,9 @@ Most models look up exactly the keys of their batch. Such a lookup is a view of 
 needs neither a search nor a transfer.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -19,59 +20,65 @@ from downpour.data._keys import Keys
 
 
 class Request(NamedTuple):
-    """The keys to look up in one table, and a key that stands for padding."""
+    """The keys to look up in distinct tables of one dimension."""
 
-    table: str
+    tables: Sequence[str]
+    #: Those of each table in turn.
     keys: Keys
+    #: The number of keys of each table.
+    counts: Sequence[int]
+    #: A key that stands for padding.
     padding: int | None = None
+
+    @staticmethod
+    def of(table: str, keys: Keys, padding: int | None = None) -> "Request":
+        return Request((table,), keys, (len(keys),), padding)
+
+    def by_table(self) -> Iterator[tuple[str, Keys]]:
+        spans = pairwise(accumulate(self.counts, initial=0))
+        for table, (start, end) in zip(self.tables, spans, strict=True):
+            yield table, self.keys[start:end]
 
 
 class Selection(NamedTuple):
-    """The distinct rows that requests need, from tables of one dimension."""
+    """The distinct rows that a request needs."""
 
     keys: Keys
-    #: The number of keys of each request.
+    #: The number of keys of each table.
     counts: list[int]
     #: The flattened rows. A row of zeros follows them if any requested key was padding.
     values: Tensor
-    #: The row of each requested key.
+    #: The row of each requested key, as `int32`.
     positions: Tensor
 
 
 class BatchRows:
-    """The rows of a step. They are on `device` once `upload` has been sent."""
+    """The rows of a step. They are on `device` once `upload` has been sent.
 
-    def __init__(
-        self, step: LoopStep, dims: Mapping[str, int], device: torch.device, upload: Upload
-    ) -> None:
-        self._dims = dims
-        pulled = step.rows
+    On the CPU, they stay in the engine's buffer, and must not be changed.
+    """
+
+    def __init__(self, step: LoopStep, device: torch.device, upload: Upload) -> None:
+        self._rows = step.rows
         columns = step.columns
         self._size = 1 if columns is None else columns.size
-        self._keys = pulled.keys
-        self._ids = pulled.ids
-        self._values = upload.add_source(pulled.pulled, device)
-        self._positions = torch.from_numpy(pulled.positions)
-        upload.add(self._positions, device, partial(setattr, self, "_positions"))
+        self._keys, values, positions = self._rows.arrays()
+        self._values = torch.from_numpy(values)
+        self._positions = torch.from_numpy(positions)
         #: The `[features, batch]` lengths of bags that have come to an accelerator.
         self._host_lengths: NDArray[np.int64] | None = None
         self._lengths: Tensor | None = None
         #: The index of each of those features, by the bytes of its lengths.
         self._features: dict[bytes, int] = {}
-        if device.type != "cpu" and columns is not None and columns.extents:
+        if device.type == "cpu":
+            return
+        upload.add(self._values, device, partial(setattr, self, "_values"))
+        upload.add(self._positions, device, partial(setattr, self, "_positions"))
+        if columns is not None and (extents := columns.extents):
             lengths = columns.lengths.reshape(-1, self._size)
-            is_one_hot = set(columns.extents) == {(self._size, 1)}
+            is_one_hot = set(extents) == {(self._size, 1)}
             self._host_lengths = lengths = lengths[:1] if is_one_hot else lengths
             upload.add(torch.from_numpy(lengths), device, partial(setattr, self, "_lengths"))
-        #: Where the rows, the floats and the IDs of each table start and end. A plain tuple is
-        #: made much faster than a named one.
-        self._spans: dict[str, tuple[int, int, int, int, int, int]] = {}
-        row = value = first = 0
-        for (name, rows, ids), floats in zip(pulled.tables, self._values.sizes, strict=True):
-            self._spans[name] = (row, row + rows, value, value + floats, first, first + ids)
-            row += rows
-            value += floats
-            first += ids
 
     def find_lengths(self, lengths: NDArray[np.int64]) -> Tensor | None:
         """Returns the `[features, batch]` lengths as a flat tensor, if they have been moved."""
@@ -86,71 +93,53 @@ class BatchRows:
         except KeyError:
             return None
 
-    def select(self, requests: Sequence[Request]) -> Selection | None:
-        """Returns the rows, or `None` unless each request has exactly the batch's keys."""
-        if len(requests) == 1 and self._lengths is not None and PADDING in requests[0].keys:
-            return self._select_padded(requests[0])
-        # The first and the last table of each run of neighbors.
-        ends: list[list[tuple[int, ...]]] = []
-        counts = []
-        for table, keys, padding in requests:
-            if (span := self._spans.get(table)) is None:
-                return None
-            first_row, end_row, _, _, first_id, end_id = span
-            has_padding = padding is not None and padding in keys
-            # This is several times as fast as `np.array_equal`.
-            if has_padding or keys.tobytes() != self._ids[first_id:end_id].tobytes():
-                return None
-            counts.append(end_row - first_row)
-            if ends and ends[-1][1][1::2] == span[::2]:
-                ends[-1][1] = span
-            else:
-                ends.append([span, span])
-        keys_of_runs = []
+    def select(self, request: Request, dim: int) -> Selection | None:
+        """Returns the rows, or `None` unless the request has exactly the batch's keys."""
+        if (found := self._rows.find(request)) is None:
+            may_be_padded = len(request.tables) == 1 and self._lengths is not None
+            is_padded = may_be_padded and PADDING in request.keys
+            return self._select_padded(request, dim) if is_padded else None
+        counts, runs = found
+        keys = []
         values = []
         positions = []
         rows = 0
-        for first, last in ends:
-            first_row, first_value, first_id = first[::2]
-            end_row, end_value, end_id = last[1::2]
-            keys_of_runs.append(self._keys[first_row:end_row])
-            values.append(self._values.tensor[first_value:end_value])
-            own = self._positions[first_id:end_id]
+        for own_keys, floats, ids, first_row in runs:
+            keys.append(self._keys[slice(*own_keys)])
+            values.append(self._values[slice(*floats)])
+            own = self._positions[slice(*ids)]
             positions.append(own if rows == first_row else own + (rows - first_row))
-            rows += end_row - first_row
-        keys = keys_of_runs[0] if len(ends) == 1 else np.concatenate(keys_of_runs)
-        return Selection(keys, counts, _join(values), _join(positions))
+            rows += len(keys[-1])
+        if len(runs) == 1:
+            return Selection(keys[0], counts, values[0], positions[0])
+        return Selection(np.concatenate(keys), counts, torch.cat(values), torch.cat(positions))
 
-    def _select_padded(self, request: Request) -> Selection | None:
+    def _select_padded(self, request: Request, dim: int) -> Selection | None:
         """Selects `batch[name]` with missing values. The device repeats how that was padded."""
         if len(request.keys) % self._size:
             return None
         keys = request.keys.reshape(self._size, -1)
         is_present = keys != PADDING
         lengths = self.find_lengths(is_present.sum(1)[None])
-        found = self.select([request._replace(keys=keys[is_present])])
+        found = self.select(Request.of(request.tables[0], keys[is_present], request.padding), dim)
         if found is None or lengths is None or (is_present[:, 1:] > is_present[:, :-1]).any():
             return None
         mask = torch.arange(keys.shape[1], device=lengths.device) < lengths[:, None]
         positions = found.positions.new_full((keys.size,), len(found.keys))
         positions.masked_scatter_(mask.flatten(), found.positions)
-        zeros = found.values.new_zeros(self._dims[request.table])
+        zeros = found.values.new_zeros(dim)
         return found._replace(values=torch.cat([found.values, zeros]), positions=positions)
-
-
-def _join(parts: list[Tensor]) -> Tensor:
-    return parts[0] if len(parts) == 1 else torch.cat(parts)
 
 
 def pull_rows(
     native: Job,
-    groups: Sequence[Sequence[Request]],
+    requests: Sequence[Request],
     trains: bool,
     exact: bool,
     device: torch.device,
 ) -> list[Selection]:
     """Gets the rows that have not come with a batch, in one round trip."""
-    results = native.lookup(groups, trains, exact)
+    results = native.lookup(requests, trains, exact)
     values: list[Tensor] = []
     positions: list[Tensor] = []
     upload = Upload()

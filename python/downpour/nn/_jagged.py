@@ -1,7 +1,8 @@
 """Validates bags of IDs, and holds the pooled results of several features."""
 
 from collections.abc import Callable, Sequence
-from itertools import groupby
+from itertools import accumulate, groupby, repeat
+from operator import sub
 from typing import Any, Protocol
 
 import numpy as np
@@ -9,7 +10,8 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
-from downpour.data._keys import Ids, Keys, to_keys
+from downpour.data._keys import Ids, to_keys
+from downpour.nn._batch_rows import Request
 from downpour.nn._rows import Found
 
 
@@ -115,28 +117,30 @@ def check_weights(name: str, weights: object, shape: Sequence[int]) -> None:
         raise ValueError(f"{name} is on the meta device and has no values")
 
 
-def _field(features: JaggedFeatures, name: str) -> Any:
-    field = getattr(features, name, None)
-    return field() if callable(field) else field
+def _fields(features: JaggedFeatures, *names: str) -> list[Any]:
+    fields = map(getattr, repeat(features), names, repeat(None))
+    return [field() if callable(field) else field for field in fields]
 
 
 class Jagged:
     """A read-only view of a `KeyedJaggedTensor`, whose values are ordered by feature."""
 
     def __init__(self, features: JaggedFeatures, is_weighted: bool | None) -> None:
-        if not all(hasattr(features, name) for name in ("keys", "values", "lengths")):
+        if not all(map(hasattr, repeat(features), ("keys", "values", "lengths"))):
             raise TypeError(
                 "features must have keys, values and lengths, as batch.sparse and a "
                 f"KeyedJaggedTensor do; got {type(features).__name__}"
             )
-        if _field(features, "variable_stride_per_key"):
+        name = "weights_or_none" if hasattr(features, "weights_or_none") else "weights"
+        fields = _fields(features, "keys", "values", "lengths", name, "variable_stride_per_key")
+        keys, self.values, lengths, weights, has_variable_stride = fields
+        if has_variable_stride:
             raise ValueError("features must have the same batch size for every key")
-        keys = list(_field(features, "keys"))
-        self._index = {name: index for index, name in enumerate(keys)}
+        self._names = keys = list(keys)
+        self._index = dict(zip(keys, range(len(keys)), strict=True))
         if len(self._index) < len(keys):
             raise ValueError("features.keys has a repeated name")
-        self.values = _field(features, "values")
-        lengths = _integers("features.lengths", _field(features, "lengths"))
+        lengths = _integers("features.lengths", lengths)
         if not self._index or len(lengths) % len(self._index):
             raise ValueError(
                 f"features.lengths has {len(lengths)} entries, which is not a multiple of the "
@@ -164,50 +168,51 @@ class Jagged:
                 "features.lengths must not be negative, and must add up to the number of values, "
                 f"{len(self._ids)}"
             )
-        name = "weights_or_none" if hasattr(features, "weights_or_none") else "weights"
-        self.weights: Tensor | None = _field(features, name)
+        self.weights: Tensor | None = weights
         if is_weighted is not None and is_weighted != (self.weights is not None):
             has = "no weights" if is_weighted else "weights"
             raise ValueError(f"features has {has}, but the module has is_weighted={is_weighted}")
 
-    def _position(self, name: str) -> int:
-        if name not in self._index:
-            raise ValueError(f"features has no key {name!r}; it has {', '.join(self._index)}")
-        return self._index[name]
+    def _positions(self, names: Sequence[str]) -> list[int]:
+        try:
+            return list(map(self._index.__getitem__, names))
+        except KeyError as error:
+            known = ", ".join(self._index)
+            raise ValueError(f"features has no key {error.args[0]!r}; it has {known}") from None
 
     def _spans(self, names: Sequence[str]) -> list[slice]:
-        return [slice(*self._starts[at : at + 2]) for at in map(self._position, names)]
+        return [slice(*self._starts[at : at + 2]) for at in self._positions(names)]
 
     def ids_of(self, name: str) -> Ids:
         """Returns the IDs of one feature. Strings are not hashed."""
         ids: Ids = self._ids[self._spans([name])[0]]
         return ids
 
-    def keys(self, table: str, names: Sequence[str]) -> Keys:
-        """Returns the keys of these features, one feature after the other."""
-        if len(names) == 1 and self._are_keys:
-            at = self._position(names[0])
-            keys: Keys = self._ids[self._starts[at] : self._starts[at + 1]]
-            return keys
-        parts: list[Keys] = [self._ids[span] for span in self._spans(names)]
-        if not self._are_keys:
-            parts = [to_keys(part, table, "features.values") for part in parts]
-        return parts[0] if len(parts) == 1 else np.concatenate(parts)
+    def request(self, tables: list[str], uses: list[int], names: list[str]) -> Request:
+        """Returns the keys of these features, of which each table in turn has `uses` many."""
+        if names == self._names and self._are_keys:
+            keys, starts = self._ids, self._starts
+        else:
+            parts = [self._ids[span] for span in self._spans(names)]
+            if not self._are_keys:
+                owners = np.repeat(tables, uses).tolist()
+                parts = list(map(to_keys, parts, owners, ["features.values"] * len(parts)))
+            keys, starts = np.concatenate(parts), list(accumulate(map(len, parts), initial=0))
+        bounds = list(map(starts.__getitem__, accumulate(uses, initial=0)))
+        return Request(tables, keys, list(map(sub, bounds[1:], bounds)))
 
-    def lengths(self, names: Sequence[str]) -> NDArray[np.int64]:
+    def lengths(self, names: list[str]) -> NDArray[np.int64]:
         """Returns the number of IDs in each bag, with shape `[features, batch]`."""
-        if list(names) == list(self._index):
-            return self._lengths
-        return self._lengths[[self._position(name) for name in names]]
+        return self._lengths if names == self._names else self._lengths[self._positions(names)]
 
-    def is_one_hot(self, names: Sequence[str]) -> bool:
+    def is_one_hot(self, names: list[str]) -> bool:
         """Returns whether every bag of these features has one ID, without a weight."""
         if self.weights is not None:
             return False
         return self._has_single_ids or bool((self.lengths(names) == 1).all())
 
     def coefficients(
-        self, names: Sequence[str], poolings: Sequence[str], found: Found, sizes: Tensor
+        self, names: list[str], poolings: Sequence[str], found: Found, sizes: Tensor
     ) -> Tensor | None:
         """Returns the factor of each key in the sum of its bag, or `None` if all are 1.
 

@@ -76,7 +76,7 @@ class NumberEncoder(torch.nn.Module):
         (torch.Size([5, 10]), tensor([0., 0., 1., 0., 0.]), True)
     """
 
-    #: Steps may go on overlapping after these have changed (docs/internals/gpu-steps.md).
+    #: Steps may go on overlapping after these have changed (docs/internals/step.md).
     buffers_set_once = ("statistics",)
 
     statistics: Tensor

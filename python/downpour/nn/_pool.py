@@ -1,15 +1,12 @@
 """Arranges and pools the rows of a lookup."""
 
-from collections.abc import Callable
 from typing import Protocol
 
-import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
 from downpour import _native
-from downpour._base._device import Floats
 from downpour.nn._rows import Found
 
 
@@ -23,17 +20,16 @@ class _Sum(torch.autograd.Function):
     @staticmethod
     def forward(ctx: _Context, rows: Tensor, pooling: _native.Pooling) -> Tensor:
         ctx.pooling = pooling
-        return _apply(pooling.forward, rows)
+        sums = rows.new_empty(pooling.bags, rows.shape[1])
+        pooling.forward(rows.detach().contiguous().numpy().ravel(), sums.numpy().ravel())
+        return sums
 
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(ctx: _Context, gradient: Tensor) -> tuple[Tensor, None]:
-        return _apply(ctx.pooling.backward, gradient), None
-
-
-def _apply(function: Callable[[Floats], Floats], matrix: Tensor) -> Tensor:
-    result = function(matrix.detach().contiguous().numpy().ravel())
-    return torch.from_numpy(result.reshape(-1, matrix.shape[1]))
+        rows = gradient.new_empty(ctx.pooling.rows, gradient.shape[1])
+        ctx.pooling.backward(gradient.detach().contiguous().numpy().ravel(), rows.numpy().ravel())
+        return rows, None
 
 
 def pool(
@@ -46,12 +42,14 @@ def pool(
     if is_fixed_sum and rows.is_cpu and rows.dtype == torch.float32:
         offsets = None if starts is None else starts.contiguous().numpy()
         factors = None if weights is None else weights.contiguous().numpy()
-        # NumPy transposes and narrows in one pass.
-        flat = np.ascontiguousarray(found.positions.numpy(), np.uint32).ravel()
-        pooling = _native.Pooling((len(rows), rows.shape[1]), flat, offsets, factors)
+        matrix = found.positions if found.positions.ndim == 2 else found.positions.flatten()[None]
+        pooling = _native.Pooling((len(rows), rows.shape[1]), matrix.numpy(), offsets, factors)
         sums: Tensor = _Sum.apply(rows, pooling)
         return sums
     positions = found.positions.flatten()
+    if rows.is_cpu:
+        # With `int32`, the backward pass of PyTorch 2.11 sums half precision without widening it.
+        positions = positions.long()
     if starts is None:
         return rows.index_select(0, positions)
     if len(positions) == 0:

@@ -10,8 +10,19 @@ its tables, and is divided among their parameters only when the program touches 
 
 import copy
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import (
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    Sequence,
+)
 from contextlib import contextmanager
+from functools import partial
+from itertools import compress
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, SupportsIndex, TypeVar, cast
 
 import numpy as np
@@ -22,7 +33,6 @@ from torch.types import Device
 
 from downpour import _native
 from downpour._base import _check, _device, _torch_private
-from downpour._base._device import Floats
 from downpour._base._environment import group_size
 from downpour.data._keys import Keys
 from downpour.data._storage import Storage
@@ -131,6 +141,8 @@ class InitialRows(NamedTuple):
 _NO_KEYS: Keys = np.empty(0, np.int64)
 #: Access a parameter's gradient without the checks of `_OpenParameter`.
 _grad = cast(Any, Tensor.grad)
+requires_grad = attrgetter("requires_grad")
+_parameter = attrgetter("parameter")
 #: The tables by the `id` of their `_OpenParameter`, whose own attributes a copy would take along.
 _open_tables: weakref.WeakValueDictionary[int, "TableRows"] = weakref.WeakValueDictionary()
 
@@ -138,23 +150,11 @@ _open_tables: weakref.WeakValueDictionary[int, "TableRows"] = weakref.WeakValueD
 class RowKeys(NamedTuple):
     """The keys of tables of one dimension, one table after the other."""
 
+    names: Sequence[str]
     tables: Sequence["TableRows"]
     #: The number of keys of each table.
     counts: list[int]
     keys: Keys
-
-    def by_table(self, gradient: Floats) -> list[tuple[str, Keys, Floats]]:
-        """Divides the flat `gradient` on the host among the tables that have rows."""
-        dim = self.tables[0].table.dim
-        parts = []
-        start = 0
-        for table, count in zip(self.tables, self.counts, strict=True):
-            end = start + count
-            if count:
-                own = gradient[start * dim : end * dim]
-                parts.append((table.table.name, self.keys[start:end], own))
-            start = end
-        return parts
 
 
 class RowGradients(NamedTuple):
@@ -166,7 +166,7 @@ class RowGradients(NamedTuple):
 
     def parts(self) -> Iterator[tuple["TableRows", Keys, Tensor, Tensor]]:
         """Yields each table with its keys, values and gradient."""
-        tables, counts, keys = self.rows
+        _, tables, counts, keys = self.rows
         values = self.values.split_with_sizes(counts)
         gradients = self.gradient.split_with_sizes(counts)
         start = 0
@@ -178,41 +178,18 @@ class RowGradients(NamedTuple):
 class TableRows:
     """The rows of one table that have a gradient in the current step."""
 
-    def __init__(self, table: TableDefinition, parameter: nn.Parameter, is_in_model: bool) -> None:
+    def __init__(self, table: TableDefinition, parameter: nn.Parameter, others: "Tables") -> None:
         self.table = table
         self.parameter = parameter
         #: The keys of the rows that the parameter holds.
         self.keys: Keys = _NO_KEYS
-        #: A lookup's gradient that the parameter is yet to get. It stays open until then.
-        self.joint: RowGradients | None = None
-        #: True if the table was looked up for training in this step.
-        self.expects_gradient = False
-        #: True once PyTorch's functions for clipping have read the gradient.
-        self.was_clipped_locally = False
         self.exports = _gradient.Exports()
-        self._empty: Tensor | None = None
-        #: Whether `model.parameters()` includes the parameter.
-        self._is_in_model = is_in_model
-        #: The parameter's version counter, which only the program changes.
-        self._known_version = 0
+        self.model = others
         self._closed_class: type[nn.Parameter] = type(parameter)
-
-    def mark_as_unchanged(self) -> None:
-        self._known_version = _torch_private.version(self.parameter)
-
-    def check_unchanged(self) -> None:
-        if self._is_in_model and _torch_private.version(self.parameter) != self._known_version:
-            self.mark_as_unchanged()
-            reject_other_write(self.table.name, is_attached=True)
-
-    def note_lookup(self, is_trained: bool, is_step: bool) -> None:
-        # In a process group, the optimizer's parameter is not the one that users freeze.
-        self.parameter.requires_grad = is_trained
-        self.expects_gradient |= is_trained and is_step
 
     @property
     def has_gradient(self) -> bool:
-        return self.joint is not None or (self._empty is not None and self.gradient is not None)
+        return self in self.model.joint or (self in self.model.held and self.gradient is not None)
 
     @property
     def gradient(self) -> Tensor | None:
@@ -232,36 +209,29 @@ class TableRows:
             _open_tables[id(parameter)] = self
 
     def close(self) -> None:
-        """Ends those checks. The caller must `release` or `divide` before the program goes on."""
+        """Ends those checks. The table must have no joint gradient."""
         is_open = type(self.parameter) is _OpenParameter
         if is_open:
             self.parameter.__class__ = self._closed_class
 
-    @property
-    def can_share_gradient(self) -> bool:
-        """Whether the table has no gradient yet, and would notice the program's look at one."""
-        return self.joint is None and self._empty is None and type(self.parameter) is _OpenParameter
-
     def divide(self) -> None:
         """Gives the parameter its rows and their gradient, and likewise the others of a lookup."""
-        if (joint := self.joint) is None:
+        if (joint := self.model.joint.get(self)) is None:
             return
         # The program may be in any mode when it first touches a parameter.
         with _torch_private.ignoring_subclasses(), torch.inference_mode(False):
             for table, keys, values, gradient in joint.parts():
-                if table.joint is joint:
-                    table.joint = None
-                    table.hold(keys, values, gradient)
+                del self.model.joint[table]
+                table.hold(keys, values, gradient)
 
     def gradients(self) -> RowGradients | None:
-        """Returns the gradient, which may be that of other tables too, unless it has no rows."""
-        if self.joint is not None:
-            return self.joint if len(self.joint.rows.keys) else None
+        """Returns the gradient that the parameter holds, unless it has no rows."""
         if not len(self.keys) or (gradient := self.gradient) is None:
             return None
         with _torch_private.ignoring_subclasses():
             values = self.parameter.detach()
-        return RowGradients(RowKeys([self], [len(self.keys)], self.keys), values, gradient)
+        rows = RowKeys([self.table.name], [self], [len(self.keys)], self.keys)
+        return RowGradients(rows, values, gradient)
 
     def accumulate(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
         if (earlier := self.gradient) is not None:
@@ -294,28 +264,136 @@ class TableRows:
 
     def hold(self, keys: Keys, values: Tensor, gradient: Tensor) -> None:
         parameter = self.parameter
-        if self._empty is None:
-            self._empty = parameter.detach()
+        if self not in self.model.held:
+            self.model.held[self] = parameter.detach()
         _grad.__set__(parameter, None)
         self.keys = keys
         set_data(parameter, values)
         _grad.__set__(parameter, gradient)
 
+
+class Tables(dict[str, TableRows]):
+    """The tables of a model by name, with their gradients. No step visits them one by one.
+
+    Args:
+        are_in_model: Whether `model.parameters()` includes their parameters.
+
+    Attributes:
+        joint: The tables whose parameters are yet to get their part of a lookup's gradient. Those
+            stay open until then.
+        held: The tables whose parameters hold rows, each with its data between steps.
+        expected: The tables that have been looked up for training in this step.
+        tracked: Those whose lookups can get a gradient, in any mode.
+        was_clipped_locally: True once PyTorch's functions for clipping have read a gradient.
+    """
+
+    def __init__(self, are_in_model: bool) -> None:
+        super().__init__()
+        self.joint: dict[TableRows, RowGradients] = {}
+        self.held: dict[TableRows, Tensor] = {}
+        self.expected: set[TableRows] = set()
+        self.tracked: set[TableRows] = set()
+        self.was_clipped_locally = False
+        self._are_in_model = are_in_model
+        #: The version counters of the parameters, which only the program changes.
+        self._versions: list[int] = []
+
+    def mark_as_unchanged(self) -> None:
+        self._versions = []
+        self.check_unchanged()
+
+    def check_unchanged(self) -> None:
+        known = self._versions
+        with _torch_private.ignoring_subclasses():
+            self._versions = list(map(_torch_private.version, map(_parameter, self.values())))
+        if self._are_in_model and known and self._versions != known:
+            changes = zip(self, known, self._versions, strict=True)
+            reject_other_write(next(name for name, old, new in changes if old != new), True)
+
+    def with_gradients(self) -> Collection[TableRows]:
+        if not self.held:
+            return self.joint.keys()
+        return {*self.joint, *(table for table in self.held if table.gradient is not None)}
+
+    def gradients(self, copies_held: bool = False) -> list[RowGradients]:
+        """Returns the gradients that have rows, each once.
+
+        Args:
+            copies_held: Whether to copy those that the program can change, if they are on the CPU.
+        """
+        joint = dict(zip(map(id, self.joint.values()), self.joint.values(), strict=True))
+        found = [own for own in joint.values() if len(own.rows.keys)]
+        for own in filter(None, map(TableRows.gradients, self.held)):
+            is_copied = copies_held and own.gradient.is_cpu
+            found.append(own._replace(gradient=own.gradient.clone()) if is_copied else own)
+        return found
+
+    def track(
+        self, values: Tensor, rows: RowKeys, on_gradient: Callable[[TableRows], None]
+    ) -> None:
+        """Makes `values` a leaf whose gradient goes to the parameters of its tables.
+
+        Each backward pass first calls `on_gradient` with one of the tables that get a gradient.
+        """
+        tables = rows.tables
+        self.tracked.update(tables)
+        parameters = list(map(_parameter, tables))
+
+        def move_gradient(leaf: Tensor) -> None:
+            assert leaf.grad is not None
+            found = RowGradients(rows, leaf.detach(), leaf.grad.detach())
+            leaf.grad = None
+            if len(leaf) > (count := len(rows.keys)):
+                # The last row stands for padding.
+                found = RowGradients(rows, found.values[:count], found.gradient[:count])
+            with _torch_private.ignoring_subclasses():
+                trained = list(compress(tables, map(requires_grad, parameters)))
+                if trained:
+                    on_gradient(trained[0])
+                is_first = self.joint.keys().isdisjoint(tables)
+                is_first &= self.held.keys().isdisjoint(tables)
+                are_open = set(map(type, parameters)) == {_OpenParameter}
+                if is_first and are_open and len(trained) == len(tables):
+                    self.joint.update(dict.fromkeys(tables, found))
+                    return
+                for table, own_keys, own_values, own_gradient in found.parts():
+                    if table.parameter.requires_grad:
+                        table.accumulate(own_keys, own_values, own_gradient)
+
+        values.requires_grad_().register_post_accumulate_grad_hook(move_gradient)
+        if set(map(type, parameters)) != {_OpenParameter}:
+            for table in tables:
+                table.open()
+
+    def close(self) -> None:
+        """Gives the parameters their gradients, and ends the checks of their use."""
+        for table in self.values():
+            table.divide()
+            table.close()
+
     def release(self) -> None:
-        """Discards the gradient."""
-        self.joint = None
-        self.parameter.grad = None
-        self.keys = _NO_KEYS
-        self.expects_gradient = False
-        if self._empty is not None:
-            set_data(self.parameter, self._empty)
-            self._empty = None
+        """Discards the gradients."""
+        self.joint.clear()
+        self.expected.clear()
+        self.tracked.clear()
+        while self.held:
+            table, empty = self.held.popitem()
+            table.keys = _NO_KEYS
+            with _torch_private.ignoring_subclasses():
+                _grad.__set__(table.parameter, None)
+                set_data(table.parameter, empty)
 
 
-def row_gradients(tables: Iterable[TableRows]) -> list[RowGradients]:
-    """Returns the gradients of these tables, each once."""
-    found = {id(own): own for own in map(TableRows.gradients, tables) if own is not None}
-    return list(found.values())
+def discard_gradients(parameters: Iterable[Tensor]) -> None:
+    """Sets `grad` to `None`, without the checks of `_OpenParameter`."""
+    with _torch_private.ignoring_subclasses():
+        for parameter in parameters:
+            _grad.__set__(parameter, None)
+
+
+def _is_tracked(parameter: Tensor) -> bool:
+    table = _open_tables.get(id(parameter))
+    return table is not None and table in table.model.tracked
 
 
 def _divide_gradient(parameter: Tensor) -> None:
@@ -328,16 +406,16 @@ class Found(NamedTuple):
 
     #: The distinct rows, with shape `[n, dim]`.
     rows: Tensor
-    #: The index in `rows` of each requested key.
+    #: The index in `rows` of each requested key, as `int32`.
     positions: Tensor
     #: The index of a row of zeros for padding, if any key was padding.
     padding: int | None
 
 
 class _OpenParameter(WatchedParameter):
-    """A table's parameter from a training lookup until the step, when a program may use its `grad`.
+    """A table's parameter from a training lookup on, when a program may use its `grad`.
 
-    Every access to such a tensor runs Python code, so the parameter has this class no longer.
+    Every access to such a tensor runs Python code, so it loses this class when training pauses.
     """
 
     @classmethod
@@ -348,13 +426,15 @@ class _OpenParameter(WatchedParameter):
         args: Sequence[object] = (),
         kwargs: Mapping[str, object] | None = None,
     ) -> object:
-        if func is torch.autograd.grad or func is torch.autograd.backward:
+        operands = list(_gradient.tensors_in([*args, *(kwargs or {}).values()]))
+        differentiates = func is torch.autograd.grad or func is torch.autograd.backward
+        if differentiates and any(map(_is_tracked, operands)):
             raise UsageError(
                 f"torch.autograd.{func.__name__} cannot take a table's parameter as an input, "
                 "because it holds no rows during the forward pass; call backward() without "
                 f"inputs, and read the parameter's grad. {_gradient.ADVICE}"
             )
-        for operand in _gradient.tensors_in([*args, *(kwargs or {}).values()]):
+        for operand in operands:
             _divide_gradient(operand)
         if _gradient.RowGradient in types:
             return NotImplemented
@@ -369,7 +449,7 @@ class _OpenParameter(WatchedParameter):
             if gradient is not None and (table := _open_tables.get(id(self))) is not None:
                 rows = _gradient.Rows(table.keys, self.detach(), table.exports)
                 _gradient.mark(gradient, {table.table.name: rows})
-                table.was_clipped_locally |= _torch_private.is_called_by_clipping()
+                table.model.was_clipped_locally |= _torch_private.is_called_by_clipping()
             return gradient
 
     @grad.setter
@@ -421,9 +501,9 @@ class RowSource(Protocol):
         """Whether the rows have a checkpoint, or get one when the job is closed."""
 
     def lookup(
-        self, module: "EmbeddingModule", groups: Sequence[Sequence[Request]], argument: str
+        self, module: "EmbeddingModule", requests: Sequence[Request], argument: str
     ) -> list[Found]:
-        """Fetches the rows of all groups in one round trip. A table may appear only once."""
+        """Fetches the rows of all requests in one round trip. A table may appear only once."""
 
     def read_rows(self, module: "EmbeddingModule", ids: RowIds) -> Tensor:
         """Returns `[len(ids), dim]` rows of the job's model, which the caller must not change."""
@@ -562,7 +642,17 @@ class EmbeddingModule(nn.Module):
 
     @property
     def rows_device(self) -> torch.device:
-        return self.first_parameter.device
+        with _torch_private.ignoring_subclasses():
+            return self.first_parameter.device
+
+    def trainable(self) -> list[bool]:
+        """Returns `requires_grad` for each of `definitions`."""
+        _, known = _torch_private.own_members(self)
+        # A wrapper may have replaced a parameter by another kind of attribute.
+        are_known = known.keys() >= self.definitions.keys()
+        read = known.__getitem__ if are_known else partial(getattr, self)
+        with _torch_private.ignoring_subclasses():
+            return list(map(requires_grad, map(read, self.definitions)))
 
     def _lengths(self, lengths: NDArray[np.int64]) -> Tensor:
         """Returns the `[features, batch]` lengths of bags on the module's device, flattened."""
@@ -581,8 +671,8 @@ class EmbeddingModule(nn.Module):
             )
         return self.row_source
 
-    def _lookup(self, groups: Sequence[Sequence[Request]], argument: str) -> list[Found]:
-        return self.require_source().lookup(self, groups, argument)
+    def _lookup(self, requests: Sequence[Request], argument: str) -> list[Found]:
+        return self.require_source().lookup(self, requests, argument)
 
     def read_rows(self, ids: RowIds) -> Tensor:
         """Returns rows of a converted table on the CPU, which the caller must not change."""
@@ -702,45 +792,3 @@ class EmbeddingModule(nn.Module):
             "before downpour.convert(), or pass it to from_pretrained()"
             for key in entries
         )
-
-
-def track(
-    rows: Tensor,
-    tables: list[TableRows],
-    keys: Keys,
-    counts: list[int],
-    on_gradient: Callable[[TableRows], None],
-) -> None:
-    """Makes `rows` a leaf whose gradient goes to the parameters of its tables.
-
-    Each backward pass first calls `on_gradient` with one of the tables that get a gradient.
-    """
-
-    def move_gradient(leaf: Tensor) -> None:
-        assert leaf.grad is not None
-        values = leaf.detach()
-        gradient = leaf.grad.detach()
-        leaf.grad = None
-        if len(values) > len(keys):
-            # The last row stands for padding.
-            values = values[: len(keys)]
-            gradient = gradient[: len(keys)]
-        gradients = RowGradients(RowKeys(tables, counts, keys), values, gradient)
-        trained = [table for table in tables if table.parameter.requires_grad]
-        if trained:
-            on_gradient(trained[0])
-        if len(trained) == len(tables) and all(table.can_share_gradient for table in tables):
-            for table in tables:
-                table.joint = gradients
-            return
-        for table, own_keys, own_values, own_gradient in gradients.parts():
-            if table.parameter.requires_grad:
-                table.accumulate(own_keys, own_values, own_gradient)
-
-    def hook(leaf: Tensor) -> None:
-        with _torch_private.ignoring_subclasses():
-            move_gradient(leaf)
-
-    rows.requires_grad_().register_post_accumulate_grad_hook(hook)
-    for table in tables:
-        table.open()

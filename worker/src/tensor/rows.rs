@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
-use downpour_engine::batch::{self, JaggedIndices, Spacing, UniqueKeys};
+use downpour_engine::batch::{self, JaggedIndices, Shared, SharedFloats, Spacing};
 use tch::{Kind, Tensor};
 
 use super::memory::{filled, with_rows};
@@ -17,7 +17,7 @@ use crate::Result;
 /// The pulled rows of one table, with shape `[keys, dim]`, into which gradients are accumulated.
 #[derive(Debug)]
 pub(crate) struct Leaf {
-    pub(crate) keys: UniqueKeys,
+    pub(crate) keys: Shared<u64>,
     dim: usize,
     /// True if gradients are required.
     trains: bool,
@@ -26,7 +26,7 @@ pub(crate) struct Leaf {
 
 #[derive(Debug)]
 enum Rows {
-    Host(Vec<f32>),
+    Host(SharedFloats),
     /// Rows on a non-CPU device, where LibTorch gathers and differentiates.
     Device(Part),
 }
@@ -124,8 +124,8 @@ impl Leaf {
     /// Creates a leaf from `dim` floats per key, on the CPU or on the device of `upload`. If
     /// `trains` is false, as in evaluation, it tracks no gradients.
     pub(crate) fn new(
-        keys: UniqueKeys,
-        values: Vec<f32>,
+        keys: Shared<u64>,
+        values: SharedFloats,
         dim: u32,
         trains: bool,
         upload: Option<&mut Upload<'_>>,
@@ -133,7 +133,7 @@ impl Leaf {
         let dim = dim as usize;
         let rows = match upload {
             None => Rows::Host(values),
-            Some(upload) => Rows::Device(upload.leaf(values, dim, trains)),
+            Some(upload) => Rows::Device(upload.leaf(values.to_vec(), dim, trains)),
         };
         Self { keys, dim, trains, rows }
     }
@@ -347,7 +347,7 @@ mod tests {
     }
 
     impl Case {
-        fn bags(&self) -> (UniqueKeys, JaggedIndices) {
+        fn bags(&self) -> (Vec<u64>, JaggedIndices) {
             let (keys, mut positions) =
                 unique(Arrangement { salt: 0, shards: 1 }, &[&self.bags.concat()]);
             let mut offsets = vec![0];
@@ -385,7 +385,8 @@ mod tests {
     ) -> [(Leaf, [Gather; N]); 2] {
         [Link::new(tch::Device::Cpu), Link::copying_on_cpu()].map(|link| {
             let mut upload = link.upload();
-            let leaf = Leaf::new(keys.to_vec(), values.to_vec(), dim, true, upload.as_mut());
+            let leaf =
+                Leaf::new(keys.to_vec().into(), values.to_vec().into(), dim, true, upload.as_mut());
             let gathers = indices().map(|index| Gather::new(index, upload.as_mut()));
             upload.map_or(Ok(()), Upload::send).unwrap();
             (leaf, gathers)
@@ -487,7 +488,7 @@ mod tests {
 
     #[test]
     fn gradients_of_features_sharing_a_row_are_summed() {
-        let leaf = Leaf::new(vec![5, 9], vec![0.0; 2], 1, true, None);
+        let leaf = Leaf::new(vec![5, 9].into(), vec![0.0; 2].into(), 1, true, None);
         let gathers = [vec![0, 1], vec![1, 1], vec![0, 0]]
             .map(|positions| Gather::new(pooled(JaggedIndices::single(positions)), None));
         let [one, two, unused] = &gathers;

@@ -1,8 +1,10 @@
-//! Borrowed and shared float buffers for pushes.
+//! Borrowed and shared buffers for pushes.
 
+use std::fmt;
+use std::marker::PhantomData;
 use std::ops::{Deref, Range};
-use std::sync::Arc;
 
+use bytemuck::Pod;
 use bytes::Bytes;
 
 /// The gradients of a push, either copied into an outgoing buffer or sent without copying.
@@ -16,53 +18,71 @@ pub enum Floats<'a> {
     Shared(&'a SharedFloats),
 }
 
-/// An immutable, reference-counted slice of floats. Clones are cheap.
-#[derive(Clone, Debug)]
-pub struct SharedFloats {
-    floats: Arc<Vec<f32>>,
-    range: Range<usize>,
+/// An immutable, reference-counted slice of numbers. Clones and subslices are cheap.
+#[derive(Clone, Default)]
+pub struct Shared<T> {
+    bytes: Bytes,
+    element: PhantomData<T>,
 }
 
-impl SharedFloats {
+/// The floats of a gradient or of pulled rows.
+pub type SharedFloats = Shared<f32>;
+
+struct Owner<O, T>(O, PhantomData<fn() -> T>);
+
+impl<O: AsRef<[T]>, T: Pod> AsRef<[u8]> for Owner<O, T> {
+    fn as_ref(&self) -> &[u8] {
+        bytemuck::cast_slice(self.0.as_ref())
+    }
+}
+
+impl<T: Pod> Shared<T> {
+    /// Shares the memory of `owner`, which is dropped with the last clone or subslice.
+    pub fn from_owner(owner: impl AsRef<[T]> + Send + 'static) -> Self {
+        Self { bytes: Bytes::from_owner(Owner(owner, PhantomData)), element: PhantomData }
+    }
+
     /// Returns a subslice without copying.
     ///
     /// # Panics
     /// Panics if `range` is out of bounds.
     #[must_use]
     pub fn slice(&self, range: Range<usize>) -> Self {
-        assert!(range.start <= range.end && range.end <= self.len(), "{range:?} of {}", self.len());
-        let start = self.range.start;
-        SharedFloats {
-            floats: Arc::clone(&self.floats),
-            range: start + range.start..start + range.end,
-        }
+        let bytes = self.bytes.slice(range.start * size_of::<T>()..range.end * size_of::<T>());
+        Self { bytes, element: PhantomData }
     }
 
-    /// Returns the floats in wire format without copying, or `None` on big-endian machines.
+    /// Returns the numbers in wire format without copying, or `None` on big-endian machines.
     fn bytes(&self) -> Option<Bytes> {
-        cfg!(target_endian = "little").then(|| Bytes::from_owner(self.clone()))
+        cfg!(target_endian = "little").then(|| self.bytes.clone())
     }
 }
 
-impl From<Vec<f32>> for SharedFloats {
-    fn from(floats: Vec<f32>) -> Self {
-        let range = 0..floats.len();
-        SharedFloats { floats: Arc::new(floats), range }
+impl<T: Pod + Send> From<Vec<T>> for Shared<T> {
+    fn from(values: Vec<T>) -> Self {
+        Self::from_owner(values)
     }
 }
 
-impl Deref for SharedFloats {
-    type Target = [f32];
-
-    fn deref(&self) -> &[f32] {
-        &self.floats[self.range.clone()]
+impl<T: Pod + Send> FromIterator<T> for Shared<T> {
+    fn from_iter<I: IntoIterator<Item = T>>(values: I) -> Self {
+        Vec::from_iter(values).into()
     }
 }
 
-/// Views the floats as native-endian bytes.
-impl AsRef<[u8]> for SharedFloats {
-    fn as_ref(&self) -> &[u8] {
-        bytemuck::cast_slice(self)
+impl<T: Pod> Deref for Shared<T> {
+    type Target = [T];
+
+    #[inline]
+    fn deref(&self) -> &[T] {
+        // The address of empty bytes need not be aligned.
+        if self.bytes.is_empty() { &[] } else { bytemuck::cast_slice(&self.bytes) }
+    }
+}
+
+impl<T: Pod + fmt::Debug> fmt::Debug for Shared<T> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self[..].fmt(formatter)
     }
 }
 

@@ -1,19 +1,21 @@
 //! The rows that a step has pulled, for bindings whose models choose keys in the forward pass.
 //! Does no I/O.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use foldhash::HashMap;
 
-use super::{PADDING_KEY, Rows, UniqueKeys, unique};
+use super::{PADDING_KEY, Rows, Shared, UniqueKeys, unique};
 use crate::spec::TableHandle;
 
 /// The pulled rows of one table. Repeated lookups of a key in one step read the same row.
 #[derive(Debug)]
 pub struct RowCache {
-    /// A binding shares the rows of a step until it has copied them.
-    rows: Arc<Rows>,
-    /// The position of each key in `rows`. It is built when a lookup needs it.
+    /// The rows that have come with the step's batch.
+    rows: Rows,
+    /// Those that lookups have pulled since. Their positions follow the others.
+    added: Selection,
+    /// The position of each key. It is built when a lookup needs it.
     index: OnceLock<HashMap<u64, u32>>,
 }
 
@@ -26,9 +28,9 @@ pub struct Selection {
     pub values: Vec<f32>,
 }
 
-impl From<Arc<Rows>> for RowCache {
-    fn from(rows: Arc<Rows>) -> Self {
-        Self { rows, index: OnceLock::new() }
+impl From<Rows> for RowCache {
+    fn from(rows: Rows) -> Self {
+        Self { rows, added: Selection::default(), index: OnceLock::new() }
     }
 }
 
@@ -39,13 +41,23 @@ impl RowCache {
     /// Creates an empty cache.
     #[must_use]
     pub fn new(table: TableHandle) -> Self {
-        Arc::new(Rows { table, keys: Vec::new(), values: Vec::new() }).into()
+        Rows { table, keys: Shared::default(), values: Shared::default() }.into()
     }
 
-    /// Returns the cached rows.
+    /// Returns the table of the rows.
     #[must_use]
-    pub fn rows(&self) -> &Rows {
-        &self.rows
+    pub fn table(&self) -> &TableHandle {
+        &self.rows.table
+    }
+
+    /// Returns the number of rows.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.rows.keys.len() + self.added.keys.len()
+    }
+
+    fn keys(&self) -> impl Iterator<Item = u64> {
+        self.rows.keys.iter().chain(&self.added.keys).copied()
     }
 
     /// Returns the position of every key, and the distinct keys that must be pulled. Their
@@ -53,7 +65,7 @@ impl RowCache {
     /// `padding` have the position [`RowCache::PADDING`].
     #[must_use]
     pub fn locate(&self, keys: &[u64], padding: Option<u64>) -> (Vec<u32>, UniqueKeys) {
-        let index = self.index.get_or_init(|| self.rows.keys.iter().copied().zip(0..).collect());
+        let index = self.index.get_or_init(|| self.keys().zip(0..).collect());
         let mut missing = Vec::new();
         let mut places = Vec::new();
         let position = |(place, &key): (usize, &u64)| match index.get(&key) {
@@ -68,44 +80,45 @@ impl RowCache {
         let mut positions: Vec<u32> = keys.iter().enumerate().map(position).collect();
         let (missing, ranks) = unique(self.rows.table.arrangement(), &[&missing]);
         for (place, rank) in places.into_iter().zip(ranks.into_iter().flatten()) {
-            positions[place] = self.rows.keys.len() as u32 + rank;
+            positions[place] = self.count() as u32 + rank;
         }
         (positions, missing)
     }
 
     /// Adds the rows of keys that are not cached yet.
     pub fn extend(&mut self, keys: &[u64], values: &[f32]) {
+        let first = self.count() as u32;
         if let Some(index) = self.index.get_mut() {
-            index.extend(keys.iter().copied().zip(self.rows.keys.len() as u32..));
+            index.extend(keys.iter().copied().zip(first..));
         }
-        let rows = Arc::make_mut(&mut self.rows);
-        rows.keys.extend_from_slice(keys);
-        rows.values.extend_from_slice(values);
+        self.added.keys.extend_from_slice(keys);
+        self.added.values.extend_from_slice(values);
     }
 
     /// Removes the rows that were added since the cache had `len` rows.
     pub fn truncate(&mut self, len: usize) {
-        let rows = Arc::make_mut(&mut self.rows);
-        let removed = rows.keys.drain(len.min(rows.keys.len())..);
+        let kept = len.saturating_sub(self.rows.keys.len()).min(self.added.keys.len());
+        let removed = self.added.keys.drain(kept..);
         match self.index.get_mut() {
             Some(index) => removed.for_each(|key| _ = index.remove(&key)),
             None => drop(removed),
         }
-        rows.values.truncate(len * rows.table.dim() as usize);
+        self.added.values.truncate(kept * self.rows.table.dim() as usize);
     }
 
     /// Appends the rows at `positions` to `selection`, once each, and changes `positions` to point
     /// there. Rows that no lookup needs are left out, because pushing a gradient of zero would
     /// create them and apply weight decay.
     pub fn select(&self, positions: &mut [u32], selection: &mut Selection) {
-        let Rows { table, keys, values } = self.rows();
-        let mut ranks = vec![Self::PADDING; keys.len()];
+        let dim = self.rows.table.dim() as usize;
+        let mut ranks = vec![Self::PADDING; self.count()];
         for &position in positions.iter().filter(|&&position| position != Self::PADDING) {
             ranks[position as usize] = 0;
         }
-        selection.values.reserve(values.len().min(positions.len() * table.dim() as usize));
-        let rows = keys.iter().zip(values.chunks_exact(table.dim() as usize));
-        for (rank, (&key, row)) in ranks.iter_mut().zip(rows).filter(|(rank, _)| **rank == 0) {
+        selection.values.reserve(self.count().min(positions.len()) * dim);
+        let values = self.rows.values.chunks_exact(dim).chain(self.added.values.chunks_exact(dim));
+        let rows = self.keys().zip(values);
+        for (rank, (key, row)) in ranks.iter_mut().zip(rows).filter(|(rank, _)| **rank == 0) {
             *rank = selection.keys.len() as u32;
             selection.keys.push(key);
             selection.values.extend_from_slice(row);
@@ -125,8 +138,8 @@ mod tests {
     #[test]
     fn lookups_share_rows_and_select_only_their_own() {
         let table = TableHandle::new("t", 1, VariableId(1), 0, 1.into());
-        let rows = Rows { table, keys: vec![5, 7], values: vec![0.5, 0.7] };
-        let mut cache = RowCache::from(Arc::new(rows));
+        let rows = Rows { table, keys: vec![5, 7].into(), values: vec![0.5, 0.7].into() };
+        let mut cache = RowCache::from(rows);
         assert_eq!(cache.locate(&[7, 5, 7], None), (vec![1, 0, 1], vec![]));
         assert_eq!(cache.locate(&[7, 5, 7], Some(5)).0, [1, RowCache::PADDING, 1]);
         let (mut positions, missing) = cache.locate(&[9, 7, 0, 9, PADDING_KEY, 8], Some(0));

@@ -1,18 +1,18 @@
 //! Gradients of table rows.
 
-use super::{UniqueKeys, unique};
+use super::{Shared, SharedFloats, unique};
 use crate::spec::TableHandle;
 use downpour_features::pool::add;
 
 /// The sparse gradient of a table, with one row per key.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct TableGradient {
     /// The table that the rows belong to.
     pub table: TableHandle,
     /// The key of each row, as in [`Rows::keys`](super::Rows::keys).
-    pub keys: UniqueKeys,
+    pub keys: Shared<u64>,
     /// The gradient, as a row-major `[keys, dim]` matrix.
-    pub gradient: Vec<f32>,
+    pub gradient: SharedFloats,
 }
 
 impl TableGradient {
@@ -32,7 +32,7 @@ impl TableGradient {
         if same.len() == 1 {
             return same.remove(0);
         }
-        let lists: Vec<&[u64]> = same.iter().map(|one| one.keys.as_slice()).collect();
+        let lists: Vec<&[u64]> = same.iter().map(|one| &one.keys[..]).collect();
         let (keys, positions) = unique(same[0].table.arrangement(), &lists);
         let dim = same[0].table.dim() as usize;
         let mut gradient = vec![0.0; keys.len() * dim];
@@ -41,6 +41,6 @@ impl TableGradient {
                 add(&mut gradient[position as usize * dim..][..dim], row, 1.0);
             }
         }
-        Self { table: same.remove(0).table, keys, gradient }
+        Self { table: same.remove(0).table, keys: keys.into(), gradient: gradient.into() }
     }
 }

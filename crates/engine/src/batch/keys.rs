@@ -8,12 +8,32 @@ use downpour_core::hash::mix64;
 /// The distinct keys of a batch, in the order that is cheapest to send.
 pub type UniqueKeys = Vec<u64>;
 
+/// The memory that a key takes while it is hashed and sorted.
+pub(crate) const KEY_WORK_BYTES: usize = 32;
+
 /// Deduplicates several key lists of one table. Returns the unique keys and, for each list, the
 /// position of every key among them.
 pub fn unique(arrangement: Arrangement, lists: &[&[u64]]) -> (UniqueKeys, Vec<Vec<u32>>) {
-    let count = lists.iter().map(|list| list.len()).sum();
-    let mut seen = KeySet::new(count);
-    let mut positions: Vec<Vec<u32>> = lists.iter().map(|list| seen.insert_all(list)).collect();
+    let mut positions = vec![0; lists.iter().map(|list| list.len()).sum()];
+    let keys = unique_into(arrangement, lists, &mut positions);
+    let mut positions = positions.into_iter();
+    (keys, lists.iter().map(|list| positions.by_ref().take(list.len()).collect()).collect())
+}
+
+/// Like [`unique`], but writes the positions of all lists into one slice.
+pub(super) fn unique_into(
+    arrangement: Arrangement,
+    lists: &[&[u64]],
+    positions: &mut [u32],
+) -> UniqueKeys {
+    let mut seen = KeySet::new(positions.len());
+    let mut start = 0;
+    for list in lists {
+        for (number, &key) in positions[start..].iter_mut().zip(*list) {
+            *number = seen.insert(key);
+        }
+        start += list.len();
+    }
     // Deduplicating first means that only unique keys have to be sorted.
     let mut keys = seen.keys[1..seen.len].to_vec();
     arrangement.arrange(&mut keys);
@@ -21,10 +41,10 @@ pub fn unique(arrangement: Arrangement, lists: &[&[u64]]) -> (UniqueKeys, Vec<Ve
     for (rank, &key) in (0..).zip(&keys) {
         ranks[seen.slots[seen.slot(key)] as usize] = rank;
     }
-    for number in positions.iter_mut().flatten() {
+    for number in positions {
         *number = ranks[*number as usize];
     }
-    (keys, positions)
+    keys
 }
 
 /// Reinterprets keys as the signed integers of a tensor, in place.
@@ -42,7 +62,7 @@ pub fn to_unsigned(keys: Vec<i64>) -> Vec<u64> {
 /// Returns the positions in `unique` and in `others` of each key that both have.
 pub(super) fn common(unique: &[u64], others: &[u64]) -> Vec<(u32, u32)> {
     let mut set = KeySet::new(2 * unique.len());
-    set.insert_all(unique);
+    unique.iter().for_each(|&key| _ = set.insert(key));
     let mut pairs = vec![(0, 0); others.len()];
     let mut count = 0;
     for (index, &key) in (0..).zip(others) {
@@ -89,17 +109,15 @@ impl KeySet {
         }
     }
 
-    /// Returns the number of each key.
-    fn insert_all(&mut self, keys: &[u64]) -> Vec<u32> {
-        let insert = |&key: &u64| {
-            let slot = self.slot(key);
-            let is_new = self.slots[slot] == 0;
-            self.slots[slot] = select_unpredictable(is_new, self.len as u32, self.slots[slot]);
-            self.keys[self.len] = key;
-            self.len += usize::from(is_new);
-            self.slots[slot]
-        };
-        keys.iter().map(insert).collect()
+    /// Returns the number of the key.
+    #[inline(always)]
+    fn insert(&mut self, key: u64) -> u32 {
+        let slot = self.slot(key);
+        let is_new = self.slots[slot] == 0;
+        self.slots[slot] = select_unpredictable(is_new, self.len as u32, self.slots[slot]);
+        self.keys[self.len] = key;
+        self.len += usize::from(is_new);
+        self.slots[slot]
     }
 }
 

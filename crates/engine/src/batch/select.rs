@@ -24,7 +24,7 @@ fn prefetching(positions: &[u32], rows: *const f32, dim: usize) -> impl Iterator
 /// Runs `$body` with `$dim` as a constant if it is a common one, so that rows are copied inline.
 macro_rules! specialized {
     ($dim:ident, $body:expr) => {
-        specialized!($dim, $body, [1, 4, 8, 16, 32, 64])
+        specialized!($dim, $body, [1, 4, 8, 16, 32, 64, 128])
     };
     ($dim:ident, $body:expr, [$($known:literal),*]) => {
         InstructionSet::best().run(
@@ -46,19 +46,17 @@ pub fn are_within(positions: &[u32], rows: usize) -> bool {
     positions.iter().copied().reduce(u32::max).is_none_or(|last| (last as usize) < rows)
 }
 
-/// Returns the rows at `positions`. Each has `dim` floats.
+/// Copies the rows at `positions` into `selected`. Each has `dim` floats.
 ///
 /// # Panics
 /// Panics if a position is beyond `rows`.
-#[must_use]
-pub fn select_rows(rows: &[f32], dim: usize, positions: &[u32]) -> Vec<f32> {
-    let mut selected = Vec::with_capacity(positions.len() * dim);
+pub fn select_rows(rows: &[f32], dim: usize, positions: &[u32], selected: &mut [f32]) {
     specialized!(dim, {
-        for position in prefetching(positions, rows.as_ptr(), dim) {
-            selected.extend_from_slice(&rows[position * dim..][..dim]);
+        let positions = prefetching(positions, rows.as_ptr(), dim);
+        for (row, position) in selected.chunks_exact_mut(dim).zip(positions) {
+            row.copy_from_slice(&rows[position * dim..][..dim]);
         }
     });
-    selected
 }
 
 /// Adds each row of `gradient` to the row of `sums` at its position.

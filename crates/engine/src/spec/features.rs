@@ -213,7 +213,16 @@ impl Features {
                 max_len: feature.max_len.map_or(0, |len| len as usize),
             });
         }
+        let mut by_width = Vec::from_iter(0..tables.len());
+        by_width.sort_by_key(|&table| std::cmp::Reverse(tables[table].dim()));
+        let mut features_of = vec![Vec::new(); tables.len()];
+        for (index, feature) in features.iter().enumerate() {
+            features_of[feature.table].push(index);
+        }
         Ok(Layout {
+            by_width,
+            features_of,
+            table_index: tables.iter().map(|table| table.name().to_owned()).zip(0..).collect(),
             schema: Arc::new(schema),
             tables,
             features,
@@ -236,6 +245,12 @@ pub struct Layout {
     pub checked: bool,
     /// See [`Features::normalized_numbers`].
     pub(crate) normalized_numbers: Vec<String>,
+    /// The indices of `tables` by descending dimension, which keeps wide rows aligned.
+    pub(crate) by_width: Vec<usize>,
+    /// The indices of the features of each table.
+    pub(crate) features_of: Vec<Vec<usize>>,
+    /// The index of each table by its name.
+    pub(crate) table_index: foldhash::HashMap<String, usize>,
 }
 
 /// A sparse feature of a [`Layout`].

@@ -215,14 +215,8 @@ impl ManualLoop {
             self.context.metrics.lock().set_start_clock(self.clock);
         }
         let batch = &Encoded::default();
-        let source = GradientSource {
-            clock: self.clock,
-            progress: self.epoch,
-            epoch: 0,
-            samples,
-            batch,
-            unseen_pushes: 0,
-        };
+        let source =
+            GradientSource { clock: self.clock, progress: self.epoch, epoch: 0, samples, batch };
         span.int("downpour.step", self.clock).int("downpour.samples", samples);
         let buffers = self.context.buffer_changes(&dense_gradients);
         let ending = self.context.end_step();

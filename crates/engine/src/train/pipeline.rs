@@ -62,7 +62,7 @@ use super::replay::{Basis, KeysInFlight, Receipt};
 use super::rounds::Member;
 use super::traces;
 use crate::asynchrony::Asynchrony;
-use crate::batch::{PreparedBatch, UniqueKeys, pull};
+use crate::batch::{Buffer, BufferPool, PreparedBatch, Shared, UniqueKeys, pull, pull_batch};
 use crate::connection::{InFlight, InFlightGuard, with_session_error};
 use crate::spec::TableHandle;
 use crate::tasks::{KnownProgress, StepEnd};
@@ -83,8 +83,8 @@ pub(crate) struct LoadedBatch {
     /// The number of the batch, which starts at the loop's first clock.
     pub(crate) number: u64,
     pub(crate) prepared: PreparedBatch,
-    /// The embedding rows of the unique keys, for each table of the layout.
-    pub(crate) rows: Vec<Vec<f32>>,
+    /// The rows of the batch's unique keys.
+    pub(crate) rows: Buffer,
     /// The dense variables. The caller returns the cache for reuse.
     pub(crate) dense: Option<DenseCache>,
     /// `None` if the pull can miss no push of this worker.
@@ -157,7 +157,7 @@ pub(crate) enum Command {
 #[derive(Debug, Default)]
 pub(crate) struct Push {
     pub(crate) clock: u64,
-    pub(crate) rows: Vec<(VariableId, UniqueKeys, SharedFloats)>,
+    pub(crate) rows: Vec<(VariableId, Shared<u64>, SharedFloats)>,
     pub(crate) dense: Vec<(VariableId, SharedFloats)>,
     /// See [`PushBatch::summaries`].
     pub(crate) summaries: BTreeMap<VariableId, Vec<f32>>,
@@ -291,6 +291,7 @@ impl TrainPipeline {
         let mut ramp = self.takes_slots.then(|| Ramp::new(&self.session, 1));
         let replays = self.own_pushes.is_some();
         let mut keys_in_flight = self.keys_in_flight.take();
+        let buffers = BufferPool::default();
         let mut spare_slot = None;
         let mut pulls = FuturesOrdered::new();
         let mut pushes = FuturesUnordered::new();
@@ -358,7 +359,8 @@ impl TrainPipeline {
                 let job = self.session.state();
                 let round = grant.round(&job.view);
                 let basis = keys_in_flight.as_mut().and_then(|keys| {
-                    keys.add(job, work.number, &work.prepared, &self.dense, is_alone)
+                    let may_replay = is_alone && !self.asynchrony.lock().defers;
+                    keys.add(job, work.number, &work.prepared, &self.dense, may_replay)
                 });
                 let cache = self.cache()?;
                 let session = self.session.clone();
@@ -372,7 +374,8 @@ impl TrainPipeline {
                 let permission = (grant, round, slot);
                 let options = self.pull_options(span.traceparent());
                 let wanted = (cache, basis, PullOptions { progress: !self.dense_once, ..options });
-                pulls.push_back(load(session, work, read_delay, permission, wanted, span));
+                let rows = buffers.take(work.prepared.keys.floats());
+                pulls.push_back(load(session, work, rows, read_delay, permission, wanted, span));
                 continue;
             }
             // A push would wait for the hold inside its branch, while the pulls time out.
@@ -649,6 +652,7 @@ async fn closed(ready: Option<&mpsc::Sender<LoadedBatch>>) {
 async fn load(
     session: Session,
     PendingBatch { number, prepared, retry }: PendingBatch,
+    mut rows: Buffer,
     read_delay: Duration,
     (grant, round, slot): (StepInfo, Option<StepRound>, Option<Slot>),
     (mut dense, mut basis, options): (Option<DenseCache>, Option<Basis>, PullOptions<'static>),
@@ -672,15 +676,16 @@ async fn load(
     let pulling = AbortOnDropHandle::new(tokio::spawn(async move {
         let state = basis.as_mut().map(|basis| &mut basis.state);
         let options = PullOptions { state, ..options };
-        let pulled = pull(&session, &prepared.tables(), dense.as_mut(), options).await;
-        (pulled, prepared, dense, basis)
+        let pulled = pull_batch(&session, &prepared, &mut rows, dense.as_mut(), options).await;
+        (pulled, prepared, rows, dense, basis)
     }));
-    let (pulled, prepared, dense, basis) = match pulling.await.map_err(JoinError::try_into_panic) {
-        Ok(ended) => ended,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        Err(Err(_)) => return Err(Error::Stopped),
-    };
-    let (rows, pulled) = span.check(pulled)?;
+    let (pulled, prepared, rows, dense, basis) =
+        match pulling.await.map_err(JoinError::try_into_panic) {
+            Ok(ended) => ended,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            Err(Err(_)) => return Err(Error::Stopped),
+        };
+    let pulled = span.check(pulled)?;
     let job_progress = pulled.progress;
     let is_in_round = round.is_some();
     let pulled = Arc::new(pulled);
@@ -735,9 +740,8 @@ async fn acknowledged(
     drop(slot);
     let own_parts = receipt.as_ref().map(|receipt| receipt.sequences.parts_since(&pulled));
     let mut stats = PushStats::new(&outcome, own_parts, ahead, round.is_some());
-    if let Some((own, receipt)) = stats.replayed.as_mut().zip(receipt.as_ref()) {
-        stats.unreplayed = if is_replayed { own.min(receipt.unseen_pushes as f64) } else { *own };
-        *own -= stats.unreplayed;
+    if let Some(own) = stats.replayed.as_mut().filter(|_| !is_replayed) {
+        stats.unreplayed = std::mem::take(own);
     }
     let late = outcome.late();
     if let Some(receipt) = receipt {

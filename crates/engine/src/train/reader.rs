@@ -237,7 +237,7 @@ impl Reader {
         }
         let without_keys =
             PreparedBatch::new(&self.layout, encoded.empty_like(), self.started.get());
-        PreparedBatch { encoded, trial, ..without_keys }
+        PreparedBatch { encoded: encoded.into(), trial, ..without_keys }
     }
 
     /// Returns the parts in which a batch is trained, which has these `rows` of its task.

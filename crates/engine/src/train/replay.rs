@@ -9,7 +9,8 @@
 //! Every step changes all dense weights, so their state is pulled rarely. In between, the worker
 //! keeps a copy up to date, and compares its step counts with those of each pull.
 //!
-//! Only a lone worker does this. Among several, most of what a pull misses comes from the others.
+//! Only a lone worker does this, and only if it defers no push. Among several, most of what a pull
+//! misses comes from the others.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -28,7 +29,7 @@ use downpour_core::simd::prefetch::Prefetcher;
 use downpour_threads::COPYING;
 
 use super::pipeline::{LoadedBatch, Push};
-use crate::batch::{KEY_WORK_BYTES, PreparedBatch, UniqueKeys};
+use crate::batch::{BatchKeys, KEY_WORK_BYTES, PreparedBatch};
 
 /// The most batches without a push whose gradients are expected in a later one.
 const ACCUMULATED_MAX: u64 = 32;
@@ -43,21 +44,19 @@ const PREFETCH_ROWS: usize = 12;
 pub(crate) struct Receipt {
     pub(super) sequences: PushSequences,
     pub(super) acknowledged: OnceLock<Instant>,
-    /// The number of deferred pushes that came too late to be replayed for the push's step.
-    pub(super) unseen_pushes: usize,
 }
 
 /// The keys of the batches whose gradients the servers may not have yet, by the batch's number.
 pub(crate) struct KeysInFlight {
-    batches: BTreeMap<u64, BatchKeys>,
+    batches: BTreeMap<u64, InFlight>,
     /// The number of further pulls that need no dense state.
     kept_pulls: u32,
     /// See [`PushReplayer::needs_state`].
     needs_state: Arc<AtomicBool>,
 }
 
-struct BatchKeys {
-    tables: Arc<[UniqueKeys]>,
+struct InFlight {
+    keys: Arc<BatchKeys>,
     /// Whether the step has ended without a push, so that a later one may have its gradients.
     is_skipped: bool,
 }
@@ -74,7 +73,7 @@ pub(crate) struct Basis {
 /// The keys of a batch in flight by table, and those that a later batch shares.
 #[derive(Debug)]
 struct EarlierBatch {
-    keys: Arc<[UniqueKeys]>,
+    keys: Arc<BatchKeys>,
     /// See [`PreparedBatch::common_keys`].
     common: Vec<Vec<(u32, u32)>>,
 }
@@ -88,10 +87,10 @@ impl KeysInFlight {
         number: u64,
         batch: &PreparedBatch,
         dense: &[VariableId],
-        is_alone: bool,
+        may_replay: bool,
     ) -> Option<Basis> {
         let is_needed = self.batches.values().any(|earlier| !earlier.is_skipped);
-        let replays = is_needed && is_alone;
+        let replays = is_needed && may_replay;
         if self.needs_state.swap(false, Ordering::Relaxed) || !replays {
             self.kept_pulls = 0;
         }
@@ -103,20 +102,19 @@ impl KeysInFlight {
             // The pull still tells which of the missed pushes are the worker's own.
             is_needed.then(|| Basis { state: OptimizerState::default(), job, earlier: Vec::new() })
         };
-        self.batches
-            .insert(number, BatchKeys { tables: batch.keys.clone().into(), is_skipped: false });
+        self.batches.insert(number, InFlight { keys: batch.keys.clone(), is_skipped: false });
         basis
     }
 
     fn basis(&self, job: Arc<JobState>, batch: &PreparedBatch, dense: &[VariableId]) -> Basis {
         let view = &job.view;
-        let bytes = batch.keys.iter().map(Vec::len).sum::<usize>() * KEY_WORK_BYTES;
+        let bytes = batch.keys.keys.len() * KEY_WORK_BYTES;
         let tables = batch.layout.tables.iter().enumerate();
         let tables = COPYING.map(bytes * self.batches.len(), tables, |(at, table)| {
-            let earlier = self.batches.values().map(|earlier| &earlier.tables[at]);
+            let earlier = self.batches.values().map(|earlier| earlier.keys.of_table(at));
             let common = Vec::from_iter(earlier.map(|keys| batch.common_keys(at, keys)));
             let rows = trained(view, table.id()).map(|variable| {
-                let mut wanted = vec![false; batch.keys[at].len()];
+                let mut wanted = vec![false; batch.keys.of_table(at).len()];
                 for (position, _) in common.iter().flatten() {
                     wanted[*position as usize] = true;
                 }
@@ -125,7 +123,7 @@ impl KeysInFlight {
             });
             (common, rows)
         });
-        let earlier = self.batches.values().map(|earlier| earlier.tables.clone());
+        let earlier = self.batches.values().map(|earlier| earlier.keys.clone());
         let mut earlier =
             Vec::from_iter(earlier.map(|keys| EarlierBatch { keys, common: Vec::new() }));
         let mut state = OptimizerState::default();
@@ -251,18 +249,20 @@ impl PushReplayer {
         for state in state.variables.values_mut() {
             state.pieces.sort_unstable_by_key(|piece| piece.entries.start);
         }
-        let bytes = rows.iter().map(|values| size_of_val(&values[..])).sum::<usize>();
-        let tables = batch.layout.tables.iter().zip(rows).enumerate();
+        let bytes = size_of_val(&rows[..]);
+        let tables = batch.layout.tables.iter().zip(batch.keys.divide(rows)).enumerate();
         let tables = tables.filter_map(|(at, (table, values))| {
             Some((at, table.id(), values, state.variables.remove(&table.id())?))
         });
         let applied = COPYING.map(bytes * missed.len(), tables, |(at, id, values, mut state)| {
             // A push usually has exactly the keys of its batch.
-            let common =
-                |keys: &[u64]| match earlier.iter().find(|earlier| earlier.keys[at] == keys) {
-                    Some(earlier) => earlier.common[at].clone(),
-                    None => batch.common_keys(at, keys),
-                };
+            let common = |keys: &[u64]| match earlier
+                .iter()
+                .find(|earlier| earlier.keys.of_table(at) == keys)
+            {
+                Some(earlier) => earlier.common[at].clone(),
+                None => batch.common_keys(at, keys),
+            };
             missed.iter().try_for_each(|push| {
                 push.apply_to_rows(view.variable(id)?, common, values, &mut state)
             })

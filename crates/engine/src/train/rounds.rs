@@ -144,7 +144,7 @@ impl Push {
         tables: Vec<TableGradient>,
         dense: Vec<(VariableId, Vec<f32>)>,
     ) -> Self {
-        let rows = tables.into_iter().map(|own| (own.table.id(), own.keys, own.gradient.into()));
+        let rows = tables.into_iter().map(|own| (own.table.id(), own.keys, own.gradient));
         let dense = dense.into_iter().map(|(id, gradient)| (id, gradient.into()));
         Self { rows: rows.collect(), dense: dense.collect(), ..Self::default() }
     }

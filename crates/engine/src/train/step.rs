@@ -14,7 +14,7 @@ use downpour_core::model::item_set;
 use downpour_core::model::optimizer::ScheduleTime;
 use downpour_core::protocol::progress::JobProgress;
 use downpour_data::RowOrder;
-use downpour_features::{Encoded, Objective, Pooling};
+use downpour_features::{Encoded, Objective};
 use downpour_node::trace::Span;
 use downpour_threads::COPYING;
 use parking_lot::Mutex;
@@ -23,13 +23,14 @@ use tokio::sync::{mpsc, oneshot};
 use super::covered::Covered;
 use super::loss_check::LossCheck;
 use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
+use super::parameters::BatchRows;
 use super::pipeline::{Command, LoadedBatch, Push};
 use super::pulled_rows::PulledRows;
-use super::replay::{PushReplayer, Receipt};
+use super::replay::PushReplayer;
 use super::rounds::divisor;
 use super::{OnNonFinite, STOP_GRACE};
 use crate::asynchrony::Asynchrony;
-use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, TableGradient};
+use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, SharedFloats, TableGradient};
 use crate::connection::{Connection, InFlight, with_session_error};
 use crate::job::Job;
 use crate::metrics::MemorizingCheck;
@@ -49,14 +50,13 @@ pub(super) const NOT_FINITE: &str = "skipped: the loss or a gradient is not fini
 pub struct Step {
     /// The rows of each table, in the order of [`Layout::tables`].
     pub rows: Vec<Rows>,
-    /// How each feature is pooled from the rows of its table, in the order of [`Layout::features`].
-    pub gathers: Vec<Gather>,
     /// The dense weights. `None` if there are none, and after the first step of an evaluation.
     pub weights: Option<DenseWeights>,
     /// Where the batch's rows are in the data.
     pub order: RowOrder,
     layout: Arc<Layout>,
-    batch: Encoded,
+    /// The batch, and the buffer of which `rows` are views.
+    pub(super) buffer: BatchRows,
     /// The size of the batch, which only the caller knows in a fed loop.
     pub(super) samples: u64,
     /// The samples of all batches that the push covers. By default, those of its own.
@@ -77,8 +77,6 @@ pub struct Step {
     pub(super) covered: Covered,
     /// The number of batches, up to this one, that the step's push does not cover.
     pub(super) held: usize,
-    /// See [`Receipt::unseen_pushes`].
-    unseen_pushes: usize,
     is_scored: bool,
     is_in_fixed_round: bool,
     guard: StepGuard,
@@ -167,8 +165,6 @@ pub(super) struct GradientSource<'a> {
     pub(super) samples: u64,
     /// Empty if the caller supplied the data.
     pub(super) batch: &'a Encoded,
-    /// See [`Receipt::unseen_pushes`].
-    pub(super) unseen_pushes: usize,
 }
 
 impl Context {
@@ -226,12 +222,18 @@ impl Context {
 
     /// Remembers rows that the model reads, if their gradients will be stale.
     pub(super) fn keep_pulled(&self, tables: &[(&TableHandle, &[u64])], rows: &[Vec<f32>]) {
-        if self.trains && self.asynchrony.lock().missed_steps() > 0 {
+        if self.is_stale() {
             let state = self.session.state();
-            for ((table, keys), values) in tables.iter().zip(rows) {
-                self.pulled_rows.lock().add(&state.view, table.id(), keys, values);
+            for (&(table, keys), values) in tables.iter().zip(rows) {
+                let (keys, values) = (keys.to_vec().into(), values.clone().into());
+                let rows = Rows { table: table.clone(), keys, values };
+                self.pulled_rows.lock().add_lookup(&state.view, &rows);
             }
         }
+    }
+
+    fn is_stale(&self) -> bool {
+        self.trains && self.asynchrony.lock().missed_steps() > 0
     }
 
     fn check_loss(&self, source: GradientSource, loss: f64) -> Result<bool> {
@@ -272,8 +274,6 @@ impl Context {
         let mut push =
             Push { clock: source.clock, lr_scales, epoch: source.progress, ..Push::default() };
         push.progress = progress;
-        push.receipt =
-            Arc::new(Receipt { unseen_pushes: source.unseen_pushes, ..Receipt::default() });
         let (mut tables, mut dense) = <(GradientStats, GradientStats)>::default();
         let mut not_finite = None;
         let bytes = table_gradients.iter().map(|table| size_of_val(&table.gradient[..])).sum();
@@ -288,7 +288,7 @@ impl Context {
             if item_set::owner(table.name()).is_none() && tables.merge(&stats) > 0 {
                 not_finite.get_or_insert_with(|| table.name().to_owned());
             }
-            push.rows.push((table.id(), keys, gradient.into()));
+            push.rows.push((table.id(), keys, gradient));
         }
         push.compresses = self.compresses;
         push.summaries = pulled_rows.into_summaries(&push, source.samples);
@@ -412,10 +412,7 @@ impl Step {
         context: Arc<Context>,
     ) -> Self {
         context.open.fetch_add(1, Ordering::Relaxed);
-        let unseen_pushes = context.missing_pushes.load(Ordering::Relaxed).min(1);
         let span = Span::internal(&loaded.traceparent, "compute");
-        context.keep_pulled(&loaded.prepared.tables(), &loaded.rows);
-        context.pulled_rows.lock().count_batch(&loaded.prepared);
         let guard =
             StepGuard { commands, context, clock: loaded.clock, phase: StepPhase::Open, span };
         let PreparedBatch {
@@ -428,31 +425,26 @@ impl Step {
             is_scored,
             order,
             keys,
-            bags,
             ..
         } = loaded.prepared;
-        let rows = (layout.tables.iter().zip(keys).zip(loaded.rows))
-            .map(|((table, keys), values)| Rows { table: table.clone(), keys, values })
-            .collect();
-        let gathers = (layout.features.iter().zip(bags))
-            .map(|(feature, bags)| Gather {
-                bags,
-                width: (feature.pooling == Pooling::Padded).then_some(feature.max_len),
-            })
-            .collect();
+        let values = SharedFloats::from_owner(loaded.rows);
+        let rows = keys.rows(&values);
+        let samples = batch.rows() as u64;
+        if guard.context.is_stale() {
+            let view = &guard.context.session.state().view;
+            guard.context.pulled_rows.lock().add_batch(view, &keys, &rows, samples);
+        }
         let weights = loaded.dense.map(|cache| DenseWeights {
             cache: Some(cache),
             refreshed,
             caches: caches.clone(),
         });
-        let samples = batch.rows() as u64;
         let number = loaded.number;
         Self {
             rows,
-            gathers,
             weights,
             layout,
-            batch,
+            buffer: BatchRows { keys, values, batch },
             samples,
             covered_samples: samples,
             mean_weight: OnceLock::new(),
@@ -465,7 +457,6 @@ impl Step {
             is_from_task: trial.is_some(),
             failures: trial.map_or(0, |trial| trial.suspect.failures),
             held: 0,
-            unseen_pushes,
             is_scored,
             is_in_fixed_round: loaded.is_in_fixed_round,
             order,
@@ -511,7 +502,14 @@ impl Step {
     /// Returns the encoded batch: keys, numbers, labels and the origin of each row.
     #[must_use]
     pub fn batch(&self) -> &Encoded {
-        &self.batch
+        &self.buffer.batch
+    }
+
+    /// Returns how each feature is pooled from the rows of its table, in the order of
+    /// [`Layout::features`].
+    #[must_use]
+    pub fn gathers(&self) -> Vec<Gather> {
+        self.buffer.keys.gathers(self.batch())
     }
 
     /// Returns the divisor for the batch's sample weights: the mean weight of all samples that the
@@ -523,7 +521,7 @@ impl Step {
     /// [`Step::push`].
     #[must_use]
     pub fn mean_weight(&self) -> f64 {
-        let weights = &self.batch.weights;
+        let weights = &self.batch().weights;
         if weights.is_empty() || !self.context().trains {
             return 1.0;
         }
@@ -554,7 +552,7 @@ impl Step {
     /// Returns the numeric features as a row-major `[samples, numbers]` matrix.
     #[must_use]
     pub fn dense(&self) -> &[f32] {
-        &self.batch.numbers
+        &self.batch().numbers
     }
 
     /// Pulls rows for keys that are not in the batch, such as sampled negatives. Each key is pulled
@@ -686,8 +684,7 @@ impl Step {
             progress: self.progress,
             epoch: self.epoch,
             samples: self.samples,
-            batch: &self.batch,
-            unseen_pushes: self.unseen_pushes,
+            batch: self.batch(),
         }
     }
 
@@ -712,6 +709,7 @@ impl Step {
     ) -> Result<()> {
         self.require_pushable()?;
         let context = &self.guard.context;
+        context.asynchrony.lock().defers = false;
         let buffers = context.buffer_changes(&dense_gradients);
         let ending = context.end_step();
         let push =

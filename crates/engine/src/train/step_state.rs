@@ -17,7 +17,7 @@ use downpour_core::protocol::task_queue::RunKey;
 
 use super::backlog::{Backlog, Fingerprints, Undeclared};
 use super::metrics_log::MetricsLogger;
-use super::parameters::{BatchRows, Parameters, PulledValues};
+use super::parameters::Parameters;
 use super::rounds::{Member, divisor};
 use super::unpushed::Unpushed;
 use super::wakeup::Wakeup;
@@ -63,7 +63,7 @@ pub struct Found {
     /// The number of selected rows for each lookup.
     pub counts: Vec<usize>,
     /// The row of each requested key. Padding points to a row of zeros after the others.
-    pub positions: Vec<i64>,
+    pub positions: Vec<u32>,
 }
 
 /// The batches that a push covers.
@@ -360,15 +360,14 @@ impl StepState {
 
     /// Moves the parameters of a loader's step to where lookups find them, and returns them.
     pub fn load(&mut self, step: &mut Step) -> Parameters {
-        // The batches that rank 0 of a process group reads come without rows.
-        let has_rows = step.rows.iter().any(|rows| !rows.keys.is_empty());
-        let is_divided = self.job.session().is_in_group() && !has_rows;
-        let pulled = Vec::from_iter(step.rows.drain(..).map(Arc::new));
-        let rows = if is_divided { BatchRows::default() } else { BatchRows::new(step, &pulled) };
-        self.rows = pulled.into_iter().map(|own| (own.table.name().into(), own.into())).collect();
-        let weights = step.weights.take();
-        let dense = weights.and_then(|weights| PulledValues::of_dense(weights, &self.dense));
-        Parameters { rows, dense }
+        self.rows.clear();
+        self.rows.extend(step.rows.drain(..).map(|own| (own.table.name().into(), own.into())));
+        let dense = step.weights.take().and_then(|weights| {
+            let parts = self.dense.iter().map(|&id| weights.values(id));
+            let parts = parts.collect::<Option<Vec<_>>>()?;
+            Some((parts.concat(), parts.iter().map(|part| part.len()).collect()))
+        });
+        Parameters { rows: step.buffer.clone(), dense }
     }
 
     /// Returns the dense variables that travel in steps, by their position.
@@ -704,7 +703,7 @@ impl StepState {
                 self.rows.insert(table.clone(), RowCache::new(self.job.existing_table(table)?));
             }
             let cache = &self.rows[table];
-            located.push((cache.rows().table.clone(), cache.locate(keys, *padding)));
+            located.push((cache.table().clone(), cache.locate(keys, *padding)));
         }
         let wanted = located.iter().map(|(table, (_, missing))| (table, missing.as_slice()));
         let wanted: Vec<(&TableHandle, &[u64])> = wanted.collect();
@@ -718,7 +717,7 @@ impl StepState {
         if let Some(context) = self.step.as_ref().map(Step::context).or(manual).filter(|_| trains) {
             for (lookup, (table, (positions, _))) in groups.iter().flatten().zip(&located) {
                 // A loader's step has counted the keys of its batch.
-                let cached = self.rows[&lookup.table].rows().keys.len();
+                let cached = self.rows[&lookup.table].count();
                 let counted = if self.step.is_some() { cached as u32 } else { 0 };
                 let new = lookup.keys.iter().zip(positions).filter(|(_, at)| **at >= counted);
                 context.pulled_rows.lock().count(table.id(), new.map(|(key, _)| key));
@@ -731,7 +730,7 @@ impl StepState {
             let mut dim = 0;
             for ((table, (mut positions, missing)), values) in results.by_ref().take(group.len()) {
                 let Some(cache) = self.rows.get_mut(table.name()) else { continue };
-                let cached = cache.rows().keys.len();
+                let cached = cache.count();
                 let selected = found.selection.keys.len();
                 cache.extend(&missing, &values);
                 cache.select(&mut positions, &mut found.selection);
@@ -747,7 +746,7 @@ impl StepState {
                 found.selection.values.resize((zeros + 1) * dim, 0.0);
             }
             // The position of padding is larger than any other.
-            found.positions = all.into_iter().map(|at| i64::from(at).min(zeros as i64)).collect();
+            found.positions = all.into_iter().map(|at| at.min(zeros as u32)).collect();
             found
         };
         Ok(groups.iter().map(select).collect())

@@ -132,9 +132,8 @@ impl Unpushed {
             let Some((_, in_rounds, shares, shard_of)) = summed(table.id()) else { continue };
             let counts = self.key_counts(table.id(), in_rounds, &shard_of);
             let has_all_keys = self.0.iter().all(|batch| batch.keys.is_some());
-            let (all_keys, all_rows) = (std::mem::take(keys), std::mem::take(gradient));
-            for (key, row) in all_keys.into_iter().zip(all_rows.chunks_exact(table.dim() as usize))
-            {
+            let (mut kept_keys, mut kept_rows) = (Vec::new(), Vec::new());
+            for (&key, row) in keys.iter().zip(gradient.chunks_exact(table.dim() as usize)) {
                 let of_shard = shares[shard_of(key)];
                 let share = match counts.get(&key) {
                     Some(&counts) if of_shard < 1.0 => share(counts),
@@ -144,10 +143,11 @@ impl Unpushed {
                 };
                 // Even a gradient of zeros would be another step of the row's optimizer.
                 if share > 0.0 {
-                    keys.push(key);
-                    gradient.extend(row.iter().map(|value| value * share));
+                    kept_keys.push(key);
+                    kept_rows.extend(row.iter().map(|value| value * share));
                 }
             }
+            (*keys, *gradient) = (kept_keys.into(), kept_rows.into());
         }
         for (id, gradient) in dense {
             let Some((variable, _, shares, shard_of)) = summed(*id) else { continue };

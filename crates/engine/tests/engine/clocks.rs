@@ -170,7 +170,9 @@ fn members_measure_their_mean_and_skip_an_overflow() {
             // Each private row has a mean of 0.5, and the shared row one of 1.
             assert_eq!(norm.unwrap(), 1.5_f64.sqrt());
             if index == 1 && steps.position().batches == 1 {
-                gradients[0].gradient[0] = f32::INFINITY;
+                let mut values = gradients[0].gradient.to_vec();
+                values[0] = f32::INFINITY;
+                gradients[0].gradient = values.into();
             }
             step.push(None, gradients, Vec::new()).unwrap();
         }

@@ -15,7 +15,13 @@ use crate::support::{TestResult, start_cluster, unshuffled, with_shards};
 
 fn logits(step: &Step, bias: f32) -> Vec<f32> {
     let mut weights = vec![0.0; step.batch().rows()];
-    step.gathers[0].gather_into(&step.rows[0].values, 1, &(0..1), &mut weights, Spacing::PerBag(1));
+    step.gathers()[0].gather_into(
+        &step.rows[0].values,
+        1,
+        &(0..1),
+        &mut weights,
+        Spacing::PerBag(1),
+    );
     weights.iter().map(|weight| weight + bias).collect()
 }
 
@@ -48,8 +54,9 @@ fn logistic_model_trains_evaluates_and_stops() -> TestResult {
         let errors: Vec<f32> = logits.iter().zip(&step.batch().labels).map(error).collect();
         let rows = step.rows.remove(0);
         let mut gradient = vec![0.0; rows.values.len()];
-        step.gathers[0].scatter(1, &(0..1), &errors, Spacing::PerBag(1), &mut gradient);
-        let tables = vec![TableGradient { table: rows.table, keys: rows.keys, gradient }];
+        step.gathers()[0].scatter(1, &(0..1), &errors, Spacing::PerBag(1), &mut gradient);
+        let tables =
+            vec![TableGradient { table: rows.table, keys: rows.keys, gradient: gradient.into() }];
         let dense = vec![(bias, vec![errors.iter().sum()])];
         // A step may be finished on another thread.
         std::thread::spawn(move || step.push(0.0, tables, dense)).join().unwrap()?;

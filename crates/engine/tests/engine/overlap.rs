@@ -41,13 +41,13 @@ fn next_step_starts_before_a_deferred_push() {
     let first = first.defer_push().unwrap();
 
     let mut second = steps.next().unwrap().unwrap();
-    assert_eq!(second.rows[0].values, [0.0]);
+    assert_eq!(*second.rows[0].values, [0.0]);
     first.push(None, gradients, Vec::new()).unwrap();
     let gradients = ones(&mut second);
     let second = second.defer_push().unwrap();
 
     let third = steps.next().unwrap().unwrap();
-    assert_eq!(third.rows[0].values, [-1.0]);
+    assert_eq!(*third.rows[0].values, [-1.0]);
     let rejected = second.push(Some(f64::NAN), gradients, Vec::new());
     assert!(matches!(rejected, Err(Error::NonFinite(_))));
     push_ones(third);

@@ -110,7 +110,7 @@ fn train(steps: &mut Steps, limit: usize) -> Result<(), Error> {
         let gradient = vec![-1.0; rows.values.len()];
         step.push(
             0.0,
-            vec![TableGradient { table: rows.table, keys: rows.keys, gradient }],
+            vec![TableGradient { table: rows.table, keys: rows.keys, gradient: gradient.into() }],
             vec![],
         )?;
     }

@@ -199,7 +199,7 @@ impl Counts {
 pub(crate) fn ones(step: &mut Step) -> Vec<TableGradient> {
     let rows = step.rows.remove(0);
     let gradient = vec![1.0; rows.values.len()];
-    vec![TableGradient { table: rows.table, keys: rows.keys, gradient }]
+    vec![TableGradient { table: rows.table, keys: rows.keys, gradient: gradient.into() }]
 }
 
 pub(crate) fn push_ones(mut step: Step) {

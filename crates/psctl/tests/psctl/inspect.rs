@@ -96,7 +96,14 @@ fn memory_estimate_holds_for_20_million_keys() {
             let table = table.clone();
             keys.sort_unstable();
             let gradient = vec![1.0; keys.len() * 4];
-            steps.push(0, None, vec![TableGradient { table, keys, gradient }], Vec::new()).unwrap();
+            steps
+                .push(
+                    0,
+                    None,
+                    vec![TableGradient { table, keys: keys.into(), gradient: gradient.into() }],
+                    Vec::new(),
+                )
+                .unwrap();
         }
     }
     let measured = wait_for("the job has all rows", || {

@@ -37,6 +37,7 @@ impl Step {
         self.require_pushable()?;
         let context = self.guard.context.clone();
         let in_flight = context.in_flight.guard();
+        context.asynchrony.lock().defers = true;
         let ending = context.end_step();
         let trained =
             context.known_progress.lock().push(self.covered_samples, self.covered.is_counted);

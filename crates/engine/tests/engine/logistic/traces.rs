@@ -203,7 +203,7 @@ fn train(cluster: &Cluster, name: &str, transport: Transport) -> Result<(Job, Ta
     let data = Paths::new([file.path().display().to_string()]);
     let features = Features::new().one("user", &users).label("click");
     let gradient =
-        |keys| vec![TableGradient { table: users.clone(), keys, gradient: vec![1.0; 2] }];
+        |keys| vec![TableGradient { table: users.clone(), keys, gradient: vec![1.0; 2].into() }];
     let options = TrainOptions { pipeline_depth: Some(2), ..unshuffled(2) };
     let mut steps = job.train(data, features).options(&options)?.start()?;
     while let Some(mut step) = steps.next()? {
