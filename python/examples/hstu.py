@@ -17,9 +17,7 @@ from torch import Tensor, nn
 import downpour
 from downpour.interactions import prepare
 
-LENGTH = 16
-DIM = 32
-HEADS = 2
+LENGTH, DIM, HEADS = 16, 32, 2
 #: The gaps between events, in seconds, fall into buckets that double in width.
 GAP_BOUNDS = 2 ** torch.arange(20)
 
@@ -78,21 +76,16 @@ class HSTU(nn.Module):
 
     def training_loss(self, batch: downpour.Batch) -> Tensor:
         self.item_set.observe(batch)
-        result = self(batch, with_positions=True)
-        history = batch["history"]
+        result, history = self(batch, with_positions=True), batch["history"]
         targets = torch.where(result["is_last"], batch["item"][:, None], history.roll(-1, 1))
-        is_event = history != downpour.PADDING
-        queries = result["positions"]
-        if any(own.name == "target_lag" for own in self.schema.parallel):
-            # The items of one time all follow from the last position of an earlier time.
-            lags = batch["target_lag"].nan_to_num().long().roll(-1, 1)
-            lags = torch.where(result["is_last"], 1, lags)
+        queries, is_event = result["positions"], history != downpour.PADDING
+        if any(own.name == "target_lag" for own in self.schema.parallel):  # Events share times.
+            lags = batch["target_lag"].nan_to_num().long().roll(-1, 1).where(~result["is_last"], 1)
             is_event &= lags > 0
-            sources = torch.where(is_event, torch.arange(LENGTH) + 1 - lags, 0)
+            sources = (torch.arange(LENGTH) + 1 - lags) * is_event
             queries = queries.take_along_dim(sources[..., None], 1)
-        queries = queries[is_event]
-        positive = (queries * self.items(targets[is_event])).sum(1)
-        negatives = queries @ self.items(self.item_set.sample(256)[0]["item"]).T
+        positive = (queries[is_event] * self.items(targets[is_event])).sum(1)
+        negatives = queries[is_event] @ self.items(self.item_set.sample(256)[0]["item"]).T
         return F.softplus(negatives.logsumexp(1) - positive).mean()
 
 
@@ -103,12 +96,10 @@ def main(argv: list[str] | None = None) -> dict[str, float]:
     torch.set_num_threads(1)  # The model is small, and a local cluster needs a core too.
     hit_rates = {}
     with tempfile.TemporaryDirectory() as root, downpour.connect() as cluster:
-        log = synthetic_log(args.users)
-        options = {"task": "sequences", "history": LENGTH, "keep_repeats": True}
-        data = prepare(log, f"{root}/data", parallel={"time": "time"}, **options)
+        options = {"history": LENGTH, "keep_repeats": True, "parallel": {"time": "time"}}
+        data = prepare(synthetic_log(args.users), f"{root}/data", "sequences", **options)
         schema = downpour.Schema(data.schema.to_dict() | {"dim": DIM})
-        lags = [own for own in schema.to_dict()["parallel"] if own["column"] == "target_lag"]
-        untimed = downpour.models.SASRec(schema.to_dict() | {"parallel": lags}, dropout=0.0)
+        untimed = downpour.models.SASRec(schema.to_dict() | {"parallel": []}, dropout=0.0)
         for name, model in {"SASRec": untimed, "HSTU": HSTU(schema)}.items():
             job = cluster.job(name.lower())
             job.optimizer(model, downpour.optim.Adagrad(lr=0.1), downpour.optim.Adam(lr=0.01))

@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 15] = [
+pub(crate) static BENCHMARKS: [Benchmark; 16] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",

@@ -130,8 +130,8 @@ impl DataCheck {
         }
     }
 
-    /// Adds the checked lists of times to `known`, with the units that the sample shows. A unit that
-    /// is known stays.
+    /// Adds the checked lists of times to `known`, with the units that the sample shows. A unit
+    /// that is known stays.
     pub fn update_time_units(&self, known: &mut TimeUnits) {
         let tally = self.tally();
         for name in self.schema.time_units().keys() {

@@ -335,7 +335,8 @@ fn is_query(column: &ColumnProfile) -> bool {
     column.shape == Some(Shape::Single) && QUERY_NAMES.split(' ').any(|query| query == name)
 }
 
-/// Returns true if every row has a value, and the rows of each value are adjacent and usually several.
+/// Returns true if every row has a value, and the rows of each value are adjacent and usually
+/// several.
 fn forms_lists(column: &ColumnProfile) -> bool {
     let values = &column.values;
     let distinct = values.distinct_count();

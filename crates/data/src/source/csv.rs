@@ -146,8 +146,8 @@ impl Layout {
     }
 }
 
-/// Returns the decimal mark that the numbers in the first rows show. Semicolons usually stand in for
-/// commas because the numbers need those.
+/// Returns the decimal mark that the numbers in the first rows show. Semicolons usually stand in
+/// for commas because the numbers need those.
 fn decimal_mark(dialect: &Dialect, head: &[u8]) -> DecimalMark {
     const ROWS_MAX: usize = 1000;
     let fields = dialect.rows(head).take(ROWS_MAX).flat_map(|row| row.fields);

@@ -75,7 +75,7 @@ impl Head<'_> {
         })
     }
 
-    /// Returns the dialect and the offset of the header, unless they are those of the plain reading.
+    /// Returns the dialect and the offset of the header, unless the plain reading has them.
     pub(crate) fn header(&self, wanted: &Wanted) -> Option<(Dialect, usize)> {
         let first = Vec::from_iter(self.plain.rows(self.text).take(2));
         let plain = first.first()?;

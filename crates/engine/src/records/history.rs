@@ -69,7 +69,7 @@ impl DataRecord {
         let is_rewritten =
             |now: TrainedFile| by_path.get(&now.path).is_some_and(|id| *id != now.id);
         let is_replaced = if trained.is_empty() {
-            // Without a record, only files that the program names one by one cannot have been added.
+            // Without a record, only files that the program names singly cannot have been added.
             let names = BTreeSet::from_iter(paths.texts().iter().map(|text| last_name(text)));
             files.files().all(|path| names.contains(last_name(path)))
         } else {
