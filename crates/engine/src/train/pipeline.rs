@@ -359,8 +359,8 @@ impl TrainPipeline {
                 let job = self.session.state();
                 let round = grant.round(&job.view);
                 let basis = keys_in_flight.as_mut().and_then(|keys| {
-                    let may_replay = is_alone && !self.asynchrony.lock().defers;
-                    keys.add(job, work.number, &work.prepared, &self.dense, may_replay)
+                    let defers = self.asynchrony.lock().defers;
+                    keys.add(job, work.number, &work.prepared, &self.dense, is_alone, defers)
                 });
                 let cache = self.cache()?;
                 let session = self.session.clone();

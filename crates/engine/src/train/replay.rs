@@ -68,6 +68,8 @@ pub(crate) struct Basis {
     /// The job at the start of the pull.
     pub(super) job: Arc<JobState>,
     earlier: Vec<EarlierBatch>,
+    /// Whether the pull asks for no state only because the worker's last push was deferred.
+    assumes_deferral: bool,
 }
 
 /// The keys of a batch in flight by table, and those that a later batch shares.
@@ -87,10 +89,11 @@ impl KeysInFlight {
         number: u64,
         batch: &PreparedBatch,
         dense: &[VariableId],
-        may_replay: bool,
+        is_alone: bool,
+        defers: bool,
     ) -> Option<Basis> {
         let is_needed = self.batches.values().any(|earlier| !earlier.is_skipped);
-        let replays = is_needed && may_replay;
+        let replays = is_needed && is_alone && !defers;
         if self.needs_state.swap(false, Ordering::Relaxed) || !replays {
             self.kept_pulls = 0;
         }
@@ -100,7 +103,8 @@ impl KeysInFlight {
             Some(basis)
         } else {
             // The pull still tells which of the missed pushes are the worker's own.
-            is_needed.then(|| Basis { state: OptimizerState::default(), job, earlier: Vec::new() })
+            let state = OptimizerState::default();
+            is_needed.then(|| Basis { state, job, earlier: Vec::new(), assumes_deferral: is_alone })
         };
         self.batches.insert(number, InFlight { keys: batch.keys.clone(), is_skipped: false });
         basis
@@ -144,7 +148,7 @@ impl KeysInFlight {
             };
             state.variables.insert(variable.id, blocks);
         }
-        Basis { state, job, earlier }
+        Basis { state, job, earlier, assumes_deferral: false }
     }
 
     pub(super) fn skip(&mut self, number: u64) {
@@ -209,6 +213,7 @@ impl PushReplayer {
         loaded: &mut LoadedBatch,
         now: &JobView,
         assigned: Option<Instant>,
+        defers: bool,
     ) -> Option<DenseValues> {
         let started = loaded.started;
         self.pushes.retain(|push| push.receipt.acknowledged.get().is_none_or(|at| *at >= started));
@@ -222,6 +227,8 @@ impl PushReplayer {
         };
         let kept = self.kept.take().filter(|kept| is_current(kept.since, &kept.job));
         let dense = match loaded.basis.take() {
+            // A step is pushed at once because the next one must see it.
+            Some(basis) if basis.assumes_deferral && !defers => None,
             Some(basis) if is_current(started, &basis.job) => self.apply(basis, loaded, kept),
             Some(_) => None,
             None => (assigned < Some(started)).then(BTreeMap::new),
@@ -232,7 +239,7 @@ impl PushReplayer {
 
     fn apply(
         &mut self,
-        Basis { mut state, job, earlier }: Basis,
+        Basis { mut state, job, earlier, .. }: Basis,
         loaded: &mut LoadedBatch,
         kept: Option<KeptDense>,
     ) -> Option<DenseValues> {

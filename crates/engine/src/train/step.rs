@@ -398,8 +398,8 @@ impl Context {
         loaded: &mut LoadedBatch,
     ) -> Option<BTreeMap<VariableId, Vec<f32>>> {
         let Some(replayer) = &self.replayer else { return Some(BTreeMap::new()) };
-        let assigned = self.asynchrony.lock().assigned;
-        replayer.lock().replay(loaded, &self.session.state().view, assigned)
+        let Asynchrony { assigned, defers, .. } = *self.asynchrony.lock();
+        replayer.lock().replay(loaded, &self.session.state().view, assigned, defers)
     }
 }
 
