@@ -106,7 +106,10 @@ class Batch:
         arrays += [columns.value_weights, columns.weights, columns.users, columns.groups]
         optional = [torch.from_numpy(array) if array.size else None for array in arrays]
         self._times, self._parallel_floats = optional[:2]
-        weights, self.weights, self.users, self.groups = optional[2:]
+        weights = optional[2]
+        self.weights = optional[3]
+        self.users = optional[4]
+        self.groups = optional[5]
         declared = map(attrgetter("weighted"), schema.features)
         self._weighted: list[bool] = list(map(or_, declared, columns.weighted))
         if weights is None and any(self._weighted):
