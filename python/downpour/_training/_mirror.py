@@ -365,7 +365,8 @@ class Mirror:
         if self._detector is None:
             for variable, tensor in served.items():
                 is_plain = tensor.is_cpu and tensor.dtype is torch.float32
-                if not (is_plain and np.array_equal(variable.written, tensor.data.numpy().ravel())):  # type: ignore[arg-type]
+                written = variable.written if is_plain else None
+                if written is None or not np.array_equal(written, tensor.data.numpy().ravel()):
                     self.check_unchanged()
                     return
         elif self._detector.fits(tensors := list(served.values())):
@@ -520,6 +521,10 @@ class Mirror:
                 buffer.written = reading.values[buffer].copy()
         return updates
 
+    def mark_buffers_as_shared(self) -> None:
+        for buffer in self.buffers:
+            buffer.mark_as_shared()
+
     def before_forward(self, is_step: bool) -> None:
         """Separates what the program has set from what a forward pass is about to change."""
         compared = []
@@ -652,8 +657,7 @@ class Mirror:
             return self._store_finite(download(assigned))
         # Each member has observed other data, so the next round takes the mean of their values.
         self._held_statistics.update(assigned)
-        for buffer in self.buffers:
-            buffer.mark_as_shared()
+        self.mark_buffers_as_shared()
         return {}
 
     def _store_finite(self, assigned: Mapping[Variable, Floats]) -> dict[Variable, Floats]:

@@ -661,8 +661,7 @@ class Step:
             self._abandoned_samples = Counter()
         if self._items is not None:
             self._items.end_step()
-        for buffer in self._mirror.buffers:
-            buffer.mark_as_shared()
+        self._mirror.mark_buffers_as_shared()
         self._tables.release()
 
     def _report_newly_frozen(self, native: _native.Job) -> None:
