@@ -244,7 +244,7 @@ def warm_started(cluster, source, model, **options):
 def strip_export(export, *, has_tables, kept=lambda name: True):
     """Makes an export what its release writes with `weights_only`, for a part of the model."""
     features = json.loads((export / "features.json").read_text())
-    del features["onnx"]
+    features.pop("onnx", None)
     path = export / "dense.safetensors"
     save_file({name: own for name, own in load_file(path).items() if kept(name)}, path)
     content = path.read_bytes()
@@ -266,12 +266,18 @@ def test_every_export_keeps_the_values_of_buffers(cluster, stored, source):
     assert model.order.equal(expected.order) and model.mask.equal(expected.mask)
 
 
-@pytest.mark.parametrize("version", [1])
-def test_shapes_show_old_buffers_that_an_export_has_not_marked(cluster, stored):
+@pytest.mark.parametrize("version", [1, 3])
+def test_format_3_has_not_marked_the_old_buffers_that_it_exported(cluster, stored):
     export = stored.directory / "new"
     run_psctl("export", "own", "--from", stored.checkpoints, "--to", export)
+    features = json.loads((export / "features.json").read_text()) | {"format": 3}
+    (export / "features.json").write_text(json.dumps(features))
     model = warm_started(cluster, strip_export(export, has_tables=True), MODELS["own"]())
     assert model.order.tolist() == [3, 1, 0, 2]
+    # Only the shape of the mask tells the layouts apart.
+    strip_export(export, has_tables=True, kept=lambda name: "mask" not in name)
+    with pytest.raises(downpour.UsageError, match=r"version 1 or later.*'!model/order/parts'"):
+        warm_started(cluster, export, MODELS["own"]())
 
 
 @pytest.mark.parametrize("version", [1, 2])
@@ -281,7 +287,7 @@ def test_only_a_buffer_with_two_readings_is_refused(cluster, stored):
     assert warm_started(cluster, export, MODELS["own"]()).order.tolist() == [3, 1, 0, 2]
     features = json.loads((export / "features.json").read_text())
     (export / "features.json").write_text(json.dumps(features | {"tables": {}}))
-    with pytest.raises(downpour.UsageError, match=r"version 1 or 2.*'!model/order/parts'"):
+    with pytest.raises(downpour.UsageError, match=r"version 1 or later.*'!model/order/parts'"):
         warm_started(cluster, export, MODELS["own"]())
     excluded = ["!model/order/parts"]
     model = warm_started(cluster, export, MODELS["own"](), warm_start_variables=excluded)

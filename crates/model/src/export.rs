@@ -47,7 +47,7 @@ pub struct Export {
     damage: Damage,
     /// The parts that [`Export::all_parts`] does not read.
     skipped: BTreeSet<usize>,
-    is_version_1: Option<bool>,
+    has_old_buffers: Option<bool>,
 }
 
 /// A dense variable of an export.
@@ -100,8 +100,9 @@ impl Export {
         };
         let features = parse_features(&text).map_err(|problem| Error::invalid(file, problem))?;
         let damage = Damage::default();
-        let is_version_1 = version_1::wrote_export(&text);
-        Ok(Some(Self { name, location, features, damage, skipped: BTreeSet::new(), is_version_1 }))
+        let has_old_buffers = version_1::has_old_buffers(&text);
+        let skipped = BTreeSet::new();
+        Ok(Some(Self { name, location, features, damage, skipped, has_old_buffers }))
     }
 
     /// Opens an export whose `features.json` has not been written yet.
@@ -115,7 +116,7 @@ impl Export {
             features: features.clone(),
             damage: Damage::default(),
             skipped: BTreeSet::new(),
-            is_version_1: Some(false),
+            has_old_buffers: Some(false),
         })
     }
 
@@ -252,7 +253,7 @@ impl Export {
             let shape = tensor.shape().iter().map(|&length| length as u64).collect();
             let has_parts_first = match header.metadata().as_ref().and_then(|all| all.get(&name)) {
                 Some(mark) if mark == version_1::PARTS_FIRST => Some(true),
-                _ if version_1::holds_parts(&name) => self.is_version_1,
+                _ if version_1::holds_parts(&name) => self.has_old_buffers,
                 _ => Some(false),
             };
             let values = floats(tensor.data()).collect();

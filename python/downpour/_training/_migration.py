@@ -95,11 +95,7 @@ def _with_version(mirror: Mirror, source: _Stored) -> _Stored:
     """
     readings = {}
     for buffer in _buffers_with_parts(mirror, source):
-        shape, is_old, values = source[buffer.name]
-        *size, parts = buffer.encode().shape
-        if values is None and not is_old and shape == [parts, *size] and shape[-1] != parts:
-            # The first builds of version 3 exported an old checkpoint without a mark.
-            return {name: (own[0], True, None) for name, own in source.items()}
+        shape, _, values = source[buffer.name]
         if values is not None and (own := _readings(buffer, shape, values)):
             readings[buffer.name] = own
     # One release has written all of them, so any buffer can decide for the others.
@@ -109,9 +105,10 @@ def _with_version(mirror: Mirror, source: _Stored) -> _Stored:
         layouts = possible or set(own)
         if len(layouts) > 1 and not own[True].equal(own[False]):
             raise UsageError(
-                f"the export does not show whether it has format version 1 or 2, which give {name} "
-                "different values; warm-start from a checkpoint of its job, or set the buffer in "
-                f"the model and pass warm_start_variables=['!{name}'], each with fresh=True"
+                "the export does not show whether its weights are of format version 1 or later, "
+                f"which give {name} different values; warm-start from a checkpoint of its job, or "
+                f"set the buffer in the model and pass warm_start_variables=['!{name}'], each with "
+                "fresh=True"
             )
         decided[name] = (source[name][0], layouts == {True}, None)
     return decided

@@ -69,15 +69,19 @@ fn lift_loaders(state: &mut Value) {
     state["is_inherited"] = false.into();
 }
 
-/// Returns whether version 1 wrote the export with this description. Without a table or a network,
-/// it looks like one of version 2.
+/// Returns whether the unmarked buffers of the export with this description have the layout of
+/// version 1, if the description shows that. Without a table or a network, version 1 looks like
+/// version 2. Version 3 exported the checkpoints of version 1 without [`PARTS_FIRST`].
 #[must_use]
-pub fn wrote_export(description: &[u8]) -> Option<bool> {
+pub fn has_old_buffers(description: &[u8]) -> Option<bool> {
     let description: Value = serde_json::from_slice(description).unwrap_or_default();
     let has = |object: &Value, field| object.get(field).is_some();
     let table = description["tables"].as_object().and_then(|tables| tables.values().next());
-    if has(&description, "format") || has(&description["onnx"], "response") {
+    let format = description["format"].as_u64();
+    if format > Some(3) || has(&description["onnx"], "response") {
         Some(false)
+    } else if format == Some(3) {
+        None
     } else if has(&description["onnx"], "fingerprint") {
         Some(true)
     } else {
