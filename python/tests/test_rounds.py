@@ -116,7 +116,8 @@ def test_restarted_last_member_does_not_wait_for_finished_ones(cluster, job, in_
     assert rows(cluster, job) == [4]
 
 
-def test_members_begin_each_epoch_together(in_members, tmp_path):
+@pytest.mark.parametrize("delay", [0, 0.05])
+def test_members_begin_each_epoch_together(in_members, tmp_path, delay):
     size = 48
     pd.DataFrame({"key": range(size)}).to_parquet(tmp_path / "data.parquet", row_group_size=2)
 
@@ -125,6 +126,7 @@ def test_members_begin_each_epoch_together(in_members, tmp_path):
         starts = {}
         for batch in own.loader(tmp_path, SCHEMA, 2, epochs=4, progress=False):
             starts.setdefault(own.progress // size, own.progress)
+            time.sleep(0 if own.is_chief else delay)
             counter.add(batch.ids())
         return starts
 

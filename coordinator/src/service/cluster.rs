@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use downpour_checkpoint::store::Location;
 use downpour_core::id::ShardId;
-use downpour_core::protocol::task_queue::TaskQueue;
+use downpour_core::protocol::task_queue::{TaskQueue, is_straggling};
 use downpour_core::routing::ShardRoute;
 use downpour_proto::{convert, v1};
 use parking_lot::Mutex;
@@ -117,6 +117,10 @@ fn sessions(
     task_queue: Option<&Arc<TaskQueue>>,
     liveness: &Liveness,
 ) -> Vec<v1::SessionView> {
+    let step_us = |number| liveness.progress(number).map_or(0, |own| own.step_p95_us);
+    let mut steps_us = Vec::from_iter(job.sessions.keys().map(|&number| step_us(number)));
+    steps_us.retain(|&us| us > 0);
+    steps_us.sort_unstable();
     let sessions = job.sessions.iter().map(|(&number, session)| {
         let holder = task_queue.and_then(|task_queue| task_queue.leases(number));
         v1::SessionView {
@@ -127,7 +131,7 @@ fn sessions(
             renewals: liveness.renewals(number),
             tasks_leased: holder.map_or(0, |one| one.started.len() + one.ahead.len()) as u32,
             tasks_done: holder.map_or(0, |one| one.done),
-            slow: task_queue.is_some_and(|task_queue| task_queue.is_straggler(number)),
+            slow: is_straggling(step_us(number), &steps_us),
             tasks_started: holder.map_or(0, |one| one.started.len()) as u32,
         }
     });

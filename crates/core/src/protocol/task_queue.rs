@@ -50,6 +50,7 @@ pub use validation::{
     ValidationSchedule,
 };
 use workers::Workers;
+pub use workers::is_straggling;
 
 /// Maximum number of tasks in a dataset.
 pub const TASKS_MAX: u32 = 1 << 24;

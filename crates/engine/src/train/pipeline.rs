@@ -526,7 +526,11 @@ impl TrainPipeline {
     /// Records that a step is complete and its push has taken effect.
     fn complete_step(&mut self, step: AckedStep) -> PushStats {
         self.progress.complete(step.number, step.batch, step.elapsed);
-        self.session.set_step_times(self.progress.step_times());
+        let times = self.progress.step_times();
+        // A straggler gets no task near the end of an epoch, which would make fixed rounds smaller.
+        let is_member = self.session.state().view.consistency.has_fixed_rounds();
+        self.progress.report_pace(if is_member { 0 } else { times.p95_us });
+        self.session.set_step_times(times);
         // The span ends first, because the job flushes its spans once nothing is in flight.
         drop((step.span, step.in_flight));
         step.stats

@@ -80,9 +80,6 @@ impl Progress {
             self.steps_us.pop_front();
         }
         self.steps_us.push_back(elapsed.as_micros() as u64);
-        if let Some(tasks) = &self.tasks {
-            tasks.set_step_time(self.step_times().p95_us);
-        }
         self.ahead.insert(clock, batch);
         while let Some(batch) = self.ahead.remove(&self.clock()) {
             self.position.batches += 1;
@@ -92,6 +89,13 @@ impl Progress {
             }
         }
         self.position_tx.send_replace(self.position);
+    }
+
+    /// Tells the job's task queue the step time, by which it finds stragglers. Zero means none.
+    pub(crate) fn report_pace(&self, p95_us: u64) {
+        if let Some(tasks) = &self.tasks {
+            tasks.set_step_time(p95_us);
+        }
     }
 
     /// Returns the step time percentiles for the coordinators, which show them to operators and use

@@ -9,6 +9,14 @@ use crate::id::SessionId;
 /// A worker is a straggler if its step latency exceeds the median of the others by this factor.
 const STRAGGLER_FACTOR: u64 = 2;
 
+/// Returns true if a step latency is a straggler's. `all` has those of all workers, ascending.
+#[must_use]
+pub fn is_straggling(step_us: u64, all: &[u64]) -> bool {
+    // A straggler's own latency sorts after the median of the others, so it does not shift it.
+    let median = all.len().checked_sub(2).map(|last| all[last / 2]);
+    median.is_some_and(|median| step_us > median.saturating_mul(STRAGGLER_FACTOR))
+}
+
 /// The leases by session, with running totals, so that a request does not scan all workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Workers {
@@ -89,10 +97,7 @@ impl Workers {
 
     /// See [`TaskQueue::is_straggler`](super::TaskQueue::is_straggler).
     pub(super) fn is_straggler(&self, session: SessionId) -> bool {
-        let mine = self.get(session).map_or(0, |leases| leases.step_us);
-        // A straggler's own latency sorts after the median of the others, so it does not shift it.
-        let median = self.steps_us.len().checked_sub(2).map(|last| self.steps_us[last / 2]);
-        median.is_some_and(|median| mine > median.saturating_mul(STRAGGLER_FACTOR))
+        is_straggling(self.get(session).map_or(0, |leases| leases.step_us), &self.steps_us)
     }
 }
 
