@@ -115,6 +115,10 @@ impl TaskRequest {
                 Update::Commit
             }
             Some(task_queue) if task_queue.is_finished() => Update::Respond,
+            // A worker that hangs gives up its tasks only if the queue knows of another one.
+            Some(queue) if self.advance.waiting && queue.leases(self.session).is_none() => {
+                Update::Commit
+            }
             Some(task_queue) if task_queue.validation().phase != self.advance.validation.phase => {
                 Update::Respond
             }

@@ -5,6 +5,7 @@ mod nonfinite;
 mod predict;
 mod stores;
 mod tls;
+mod waiting;
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
