@@ -471,6 +471,11 @@ impl Coordinator for Service {
 
     async fn attach(&self, request: Request<v1::AttachRequest>) -> RpcResult<v1::AttachResponse> {
         let request = self.for_job(request, |request| request.job).await?;
+        // The new shards would lack it, and so the reshard would have to be given up.
+        let job = JobId(request.job);
+        if self.handle.cluster().job(job).is_some_and(|job| job.view.requests.is_sealed()) {
+            return Err(Status::unavailable(format!("job {job} is being resharded")));
+        }
         let upload = match self.propose(Body::Attach(request)).await? {
             Reply::Done => None,
             Reply::ViewVersion(version) => Some(version),

@@ -75,6 +75,23 @@ def test_worker_goes_on_through_a_reshard(tmp_path, location):
         assert (after["job"], after["shards"]) == (before["job"], 5)
 
 
+def test_new_datasets_wait_for_a_reshard(tmp_path, location):
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location, shards=2)
+        counter = Counter(job)
+        counter.push()
+        days = 0
+        with resharding(cluster, 5) as child:
+            while child.poll() is None:
+                # The job stores the list of its files as an attachment.
+                path = tmp_path / f"day-{days}.csv"
+                path.write_text("key\n" + "".join(f"{key}\n" for key in KEYS))
+                count(job, counter, path, batch_size=len(KEYS))
+                days += 1
+        assert child.returncode == 0 and cluster.describe()["shards"] == 5
+        assert counts(job) == [1 + days] * len(KEYS)
+
+
 def test_reshard_waits_for_a_validation_and_keeps_its_best_model(tmp_path, location):
     with Cluster(tmp_path) as cluster, ExitStack() as stack:
         job = cluster.job(location, shards=2)

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use downpour_core::cluster::attachment::{ATTACHMENT_SHARD, AttachmentName};
+use downpour_core::cluster::checkpoint::JobRequests;
 use downpour_proto::convert::attachment::{AttachmentChunk, name_of};
 use downpour_proto::v1;
 
@@ -17,7 +18,20 @@ impl Session {
     /// Fails if the servers have no memory for it, the session has ended, or the cluster does not
     /// respond within the session's deadline.
     pub async fn attach(&self, key: &str, content: Bytes) -> Result<AttachmentName, Error> {
-        let name = name_of(&content);
+        // Like a push, it waits for a reshard, which may take longer than the deadline.
+        loop {
+            self.until(|requests| !requests.is_sealed()).await;
+            tokio::select! {
+                biased;
+                stored = Box::pin(self.try_attach(key, &content)) => return stored,
+                () = self.until(JobRequests::is_sealed) => {}
+            }
+            self.ended().map_or(Ok(()), Err)?;
+        }
+    }
+
+    async fn try_attach(&self, key: &str, content: &Bytes) -> Result<AttachmentName, Error> {
+        let name = name_of(content);
         let mut request = v1::AttachRequest {
             job: self.job().0,
             session: self.id().0,
@@ -27,7 +41,7 @@ impl Session {
         };
         // The upload is repeated only if the coordinators have voided it, as a rollback does.
         while let Some(version) = self.0.coordinators.attach(&request).await? {
-            match self.upload(name, &content, version).await {
+            match self.upload(name, content, version).await {
                 Ok(()) => request.uploaded = Some(version),
                 Err(Error::NotFound { .. }) => {}
                 Err(error) => return Err(error),
