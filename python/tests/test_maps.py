@@ -30,6 +30,9 @@ def test_keys_of_a_map_are_refused_without_weights(job, tmp_path):
     expected = np.ravel(model.predict(pa.table({"tags": maps(3)[:2]}))["click"])
     with pytest.raises(downpour.DataError, match=r"row 2.*have no weights"):
         model.predict({"tags": [[], ["a", "b"]]})
+    assert job.evaluate(write(tmp_path / "ones.parquet", maps(1)))["logloss"] > 0
+    with pytest.raises(downpour.DataError, match="have no weights"):
+        job.evaluate(write(tmp_path / "lists.parquet", [["a", "b"], []] * 4))
 
     with serve(tmp_path / "log", f"--model={path}") as [address]:
 

@@ -629,6 +629,30 @@ def test_a_restart_does_not_skip_rewritten_data(cluster, job, tmp_path, change, 
     assert counts(job, [1, 2, 3, *range(100, 180)]) == [20_000, 1, 0] + [1] * 80
 
 
+@pytest.mark.parametrize("failures", [1, 2])
+def test_a_run_that_fails_before_its_first_step_is_not_skipped(cluster, job, tmp_path, failures):
+    history, events = tmp_path / "history", tmp_path / "events.csv"
+    history.mkdir()
+    events.write_text("key\n9\n")
+
+    def program(fails=False):
+        options = {"worker": 1, "fresh": False}
+        with contextlib.suppress(ZeroDivisionError), cluster.job(job.name, **options) as worker:
+            counter = Counter(worker)
+            for data in (history, events):
+                for batch in worker.loader(data, KEY_SCHEMA, 8):
+                    if fails and data is events:
+                        raise ZeroDivisionError
+                    counter.push(batch["key"])
+
+    for day in range(failures + 1):
+        (history / f"{day}.csv").write_text(f"key\n{day}\n")
+        program(fails=day < failures)
+    assert counts(job, [failures, 9]) == [1, 1]
+    program()
+    assert counts(job, [failures, 9]) == [1, 1]
+
+
 def test_an_unfinished_write_stops_only_a_new_run(cluster, job, clicks):
     rows = run(cluster, job, clicks.parent, fail_at=4)
     write_clicks(clicks.with_name("added.parquet"), 80)

@@ -123,8 +123,8 @@ pub static NETWORK_STALE: Property<String> = Property::plain(NetworkCheck::STALE
 pub static INHERITED_MEANING: Property<InheritedMeaning> = Property::json("inherited-meaning");
 /// The mean number of rows of a list, by which all workers scale the losses that compare them.
 pub static LIST_LENGTH: Property<f64> = Property::plain("list-length");
-/// The settings of the latest loop that had work, and the runs in which workers have stepped a
-/// scheduler. Only the Python SDK reads it, to check a program that runs again.
+/// What a program that runs again is checked against: the settings of the latest loop that had
+/// work, the runs in which workers have stepped a scheduler, and those that other data displaced.
 pub static LOOP_RECORDS: Property<BTreeMap<String, String>> = Property::json("loop-records");
 /// The time of the last import of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Property<u64> = Property::plain("last-import");

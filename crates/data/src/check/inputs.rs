@@ -130,6 +130,17 @@ impl DataCheck {
         }
     }
 
+    /// Fails if the sample has keys without weights for one of the trained `maps`.
+    pub fn require_weights(&self, maps: &BTreeSet<String>) -> Result<()> {
+        let tally = self.tally();
+        let mut features = tally.inputs.unweighted.iter().map(|&at| &self.schema.features()[at]);
+        let Some(feature) = features.find(|own| maps.contains(&own.name)) else { return Ok(()) };
+        let reason = "these keys have no weights, but the model was trained on a map or a vector; \
+                      pass one"
+            .to_owned();
+        Err(Error::Column { file: self.name.clone(), column: feature.name.clone(), reason })
+    }
+
     /// Adds the checked lists of times to `known`, with the units that the sample shows. A unit
     /// that is known stays.
     pub fn update_time_units(&self, known: &mut TimeUnits) {

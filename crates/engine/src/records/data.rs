@@ -124,10 +124,7 @@ impl DataRecord {
     /// Records the files and the Delta tables of the run that has just been joined.
     pub(crate) fn record_run(&self, files: Option<&Files>) -> Result<()> {
         let file_ids = files.map(|files| FileIds::new(files.file_ids()));
-        let recorded = self.connection.properties().set_attached(&RUN_FILES, file_ids.as_ref());
-        if let (Err(error), false) = (recorded, self.connection.stopping()) {
-            tracing::warn!("cannot record the run's files, so add none until it ends: {error}");
-        }
+        self.connection.properties().set_attached(&RUN_FILES, file_ids.as_ref())?;
         let tables = files.map_or(&[][..], |files| &files.summary().tables);
         let tables = tables.iter().map(|(path, version)| format!("{path}@v{version}"));
         let versions = Vec::from_iter(tables);

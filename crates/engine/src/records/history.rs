@@ -9,7 +9,7 @@ use downpour_core::setting::Setting;
 use downpour_data::stream::{StreamOptions, holds_any, is_topic, open_stream};
 use downpour_data::{Files, is_frame};
 use downpour_features::Schema;
-use downpour_model::properties::{Attached, TRAINED_FILES, TRAINED_STREAMS};
+use downpour_model::properties::{TRAINED_FILES, TRAINED_STREAMS};
 use downpour_model::training_data::{TrainedFile, TrainedStream};
 
 use super::DataRecord;
@@ -43,8 +43,7 @@ impl DataRecord {
         }
         all.extend(entries(plan, files));
         all.drain(..all.len().saturating_sub(FILES_MAX));
-        self.store(&TRAINED_FILES, &all);
-        Ok(())
+        properties.set_attached(&TRAINED_FILES, Some(&all))
     }
 
     /// Fails if the opened `paths`, which are no longer the data of `plan`, have new rows in place
@@ -106,17 +105,7 @@ impl DataRecord {
         let first_cursor = wait_for_source(first, || self.connection.stopping())?;
         streams.push(TrainedStream { id, path: opened.stream.name(), first_cursor });
         streams.drain(..streams.len().saturating_sub(STREAMS_MAX));
-        self.store(&TRAINED_STREAMS, &streams);
-        Ok(())
-    }
-
-    /// Full servers refuse an attachment, but may go on training tables that evict.
-    fn store<T>(&self, attached: &Attached<T>, value: &T) {
-        if let Err(error) = self.connection.properties().set_attached(attached, Some(value))
-            && !self.connection.stopping()
-        {
-            tracing::warn!("cannot add this data to the job's history: {error}");
-        }
+        self.connection.properties().set_attached(&TRAINED_STREAMS, Some(&streams))
     }
 
     /// Returns the job's streams whose folders have any of `files`.

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use downpour_core::protocol::task_queue::{RunKey, order_id};
 use downpour_data::{CheckOptions, DataCheck};
 
-use super::reader::Assignment;
+use super::reader::{Assignment, KnownInputs};
 use super::sharing::{Share, Sharing};
 use super::{LoopOptions, Passes, Step, Steps, TrainBuilder};
 use crate::job::{Job, ModelHold};
@@ -195,6 +195,7 @@ impl EvaluateBuilder {
         let (layout, data) = self.steps.check_data()?;
         let mut scorer = Scorer::new(&layout.schema, self.objective);
         if !self.steps.job.stopping() {
+            KnownInputs::check_weights(&self.steps.job, &data)?;
             scorer.follow(&self.steps.job.model_record().signature()?);
         }
         if self.is_sampled {

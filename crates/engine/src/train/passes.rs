@@ -7,10 +7,10 @@ use downpour_client::{Error as ClientError, RejectionKind};
 use downpour_core::cluster::attachment::AttachmentName;
 use downpour_core::hash::salt;
 use downpour_core::id::SessionId;
-use downpour_core::protocol::task_queue::{RunKey, Visit, order_id};
+use downpour_core::protocol::task_queue::{Plan, RunKey, Visit, order_id};
 use downpour_data::Files;
 use downpour_features::Schema;
-use downpour_model::properties::{INHERITED_RUNS, TRAINING_DATA};
+use downpour_model::properties::{INHERITED_RUNS, LOOP_RECORDS, TRAINING_DATA};
 use downpour_model::training_data::InheritedRuns;
 use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
@@ -82,6 +82,10 @@ fn plan_name(paths: &[String], shuffle_seed: Option<u64>) -> u64 {
     salt(&format!("{} {shuffle_seed:?}", paths.join("\n")))
 }
 
+fn displaced_key(RunKey(run): RunKey) -> String {
+    format!("displaced-{run:016x}")
+}
+
 /// Returns true if `path` has no data, as opposed to being unreachable.
 fn is_gone(path: &str) -> bool {
     matches!(downpour_data::latest_versions(&[path]), Err(downpour_features::Error::NoData { .. }))
@@ -120,6 +124,17 @@ impl Pass {
             }
             std::thread::sleep(CHECKPOINT_POLL_INTERVAL);
         }
+    }
+
+    /// Goes on to the next visit while that of a [`Pass::status`] is [displaced](Passes::displace).
+    fn pass_displaced(&mut self, job: &Job, mut status: v1::JobStatus) -> Result<v1::JobStatus> {
+        let records = LOOP_RECORDS.get(&status.properties)?.unwrap_or_default();
+        while is_left(&status) && records.contains_key(&displaced_key(self.id())) {
+            self.visit += 1;
+            self.epochs_done = 0;
+            status = self.status_when_ready(job)?;
+        }
+        Ok(status)
     }
 
     fn complete(&mut self) {
@@ -208,6 +223,7 @@ impl Passes {
         let Some(plan) = own.or_else(|| inherited.plan(name)) else { return Ok(false) };
         let mut next = self.next(plan, None);
         let status = if own.or(guess) == Some(next.id()) { status } else { next.status(job)? };
+        let status = next.pass_displaced(job, status)?;
         next.is_inherited = self.is_inherited(&next, job, &status)?;
         self.trained = (next.is_inherited || is_left(&status)).then_some(next);
         // Other data would take the place of a run that is within its first tasks, and end it.
@@ -279,6 +295,7 @@ impl Passes {
         let name = builder.source.paths().map(|paths| plan_name(paths.texts(), seed));
         let job = builder.job.clone();
         let status = next.status_when_ready(&job)?;
+        let status = next.pass_displaced(&job, status)?;
         if !std::mem::replace(&mut next.is_confirmed, true) {
             next.epochs_done = next.epochs_done.min(epoch_of(&status));
         }
@@ -313,6 +330,9 @@ impl Passes {
                  now trained again; to train each row once, begin with the data after it"
             );
         }
+        if is_new {
+            self.displace(&job, &status)?;
+        }
         let steps = match builder.start().map(Some) {
             Err(Error::Cluster(ClientError::Rejected {
                 code: RejectionKind::Conflict, ..
@@ -326,6 +346,31 @@ impl Passes {
             self.precedence.announce(&job, place)?;
         }
         Ok(steps)
+    }
+
+    /// Notes that the job is about to leave a run without a finished task, which this program has
+    /// yet to reach. That happens if a worker fails early in a run, and restarts on earlier data
+    /// that has changed. The run must not count as trained when the program comes to it.
+    fn displace(&self, job: &Job, status: &v1::JobStatus) -> Result<()> {
+        let queue = status.task_queue.as_ref().filter(|own| !own.is_finished());
+        let plan = queue.filter(|own| own.tasks_done == 0).and_then(|own| own.plan.clone());
+        let Some(plan) = plan.and_then(|plan| Plan::try_from(plan).ok()) else { return Ok(()) };
+        if plan.is_stream() {
+            return Ok(());
+        }
+        let RunKey(plan) = plan.run_key(1);
+        let mut ahead = Pass { plan, ..Pass::default() };
+        ahead.visit = self.visits.get(&plan).copied().unwrap_or(0);
+        loop {
+            ahead.visit += 1;
+            match ahead.status(job)?.run.unwrap_or_default() {
+                run if run.is_current => {
+                    return job.set_loop_record(&displaced_key(ahead.id()), Some(""));
+                }
+                run if run.is_left => {}
+                _ => return Ok(()),
+            }
+        }
     }
 
     /// Returns the place of `pass`, which is the last loop or the next one.

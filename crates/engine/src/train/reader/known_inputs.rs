@@ -78,6 +78,12 @@ impl KnownInputs {
         Ok(())
     }
 
+    /// Fails if data to be scored lacks the weights that the job's training data had.
+    pub(crate) fn check_weights(job: &Job, data: &DataCheck) -> Result<()> {
+        let maps = job.connection().properties().get(MAP_FEATURES)?;
+        Ok(data.require_weights(&maps.unwrap_or_default())?)
+    }
+
     pub(crate) fn read(
         job: &Job,
         layout: &Layout,
