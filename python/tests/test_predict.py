@@ -279,6 +279,21 @@ def test_psctl_keeps_columns_unchanged(tmp_path):
     assert_logits(result, LOGITS)
 
 
+def test_psctl_reads_utf_8_whatever_the_training_files_had(tmp_path):
+    model = shutil.copytree(MODEL, tmp_path / "model")
+    features = json.loads((model / "features.json").read_text())
+    features["schema"]["file"] = {"encoding": "windows-1252"}
+    (model / "features.json").write_text(json.dumps(features))
+    source, output = tmp_path / "in.csv", tmp_path / "out.parquet"
+    command = [*LAUNCHER, "psctl", "predict", "--model", model, "--data", source, "--to", output]
+    for encoding, flags in (("utf-8", []), ("cp1252", ["--encoding=cp1252"])):
+        source.write_text("user,tags,price\nZoë,a,1\n", encoding)
+        subprocess.run([*command, "--keep=user", "--force", *flags], check=True)
+        assert pq.read_table(output)["user"].to_pylist() == ["Zoë"]
+    refused = subprocess.run([*command, "--force"], capture_output=True, text=True)
+    assert refused.returncode and "encoding" in refused.stderr
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_psctl_leaves_nothing_after_a_signal(tmp_path, number):

@@ -433,7 +433,11 @@ fn class_of(
     };
     let class = match column.text(i, scratch) {
         Ok(None) => return Ok(None),
-        Ok(Some(text)) => class(&|words| words.has_text(text)).ok_or_else(|| column::show(text)),
+        Ok(Some(text)) => {
+            let x = if positive.numbers.is_empty() { None } else { column.spelled_number(text)? };
+            class(&|words| words.has_text(text) || x.is_some_and(|x| words.numbers.contains(&x)))
+                .ok_or_else(|| column::show(text))
+        }
         // A number such as 4.5 cannot be a key, but it can match the word "4.5".
         Err(fault) if positive.numbers.is_empty() => return Err(fault),
         Err(fault) => {

@@ -68,7 +68,14 @@ impl Layout {
             }
             width => (head.with_width([width, inputs.len()]).map(|dialect| (dialect, 0)), None),
         };
-        let (dialect, offset) = found.unwrap_or((plain, 0));
+        let (dialect, offset) = found.unwrap_or_else(|| (plain.clone(), 0));
+        let widths = [listed.len(), inputs.len()];
+        let widths = if listed.is_empty() { &[][..] } else { &widths };
+        if head.plain_names().len() > 1 && head.may_have_semicolons(&dialect, widths) {
+            let reason = "its fields may be separated by commas, or by semicolons beside decimal \
+                          commas; set `delimiter` under [file] in the schema";
+            return Err(Error::file(&lines.file, reason));
+        }
         let header_start = if offset > 0 { lines.position + offset as u64 } else { 0 };
         let decimal = match spec.decimal {
             Some(',') => DecimalMark::Comma,

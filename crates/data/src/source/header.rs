@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
 use downpour_features::FileSpec;
+use downpour_features::encode::notation::DecimalMark;
 
 use crate::source::dialect::{Dialect, Row};
 
@@ -75,6 +76,21 @@ impl Head<'_> {
         })
     }
 
+    /// Returns true if a file without a header, in which `dialect` finds commas between the fields,
+    /// may as well have semicolons and decimal commas. `widths` are those that it may have, if known.
+    pub(crate) fn may_have_semicolons(&self, dialect: &Dialect, widths: &[usize]) -> bool {
+        if self.spec.delimiter.is_some() || !dialect.has_delimiter(",") {
+            return false;
+        }
+        let other = dialect.with_delimiter(";");
+        let mut rows = other.rows(self.text).take(ROWS_MAX).peekable();
+        let Some(width) = rows.peek().map(|row| row.fields.len()) else { return false };
+        let is_sound = |field: &String| DecimalMark::explains_commas(field.as_bytes());
+        width > 1
+            && (widths.is_empty() || widths.contains(&width))
+            && rows.all(|row| row.fields.len() == width && row.fields.iter().all(is_sound))
+    }
+
     /// Returns the dialect and the offset of the header, unless the plain reading has them.
     pub(crate) fn header(&self, wanted: &Wanted) -> Option<(Dialect, usize)> {
         let first = Vec::from_iter(self.plain.rows(self.text).take(2));
@@ -137,7 +153,10 @@ fn by_shape(rows: &[Row]) -> Option<(usize, usize)> {
             && rows[at + 1..].iter().find(|row| fits(row)).is_some_and(has_number)
     };
     let first_filled = rows.iter().position(|row| fits(row) && is_filled(row));
-    Some((count, first_filled.filter(is_header).or_else(|| fits(&rows[0]).then_some(0))?))
+    // Two columns without names could not be told apart.
+    let has_title = rows[0].fields.iter().filter(|field| field.is_empty()).count() > 1;
+    let header = first_filled.filter(|at| has_title || is_header(at));
+    Some((count, header.or_else(|| fits(&rows[0]).then_some(0))?))
 }
 
 /// Returns true if most fields have text. A spreadsheet fills the row of a title with empty ones.

@@ -289,6 +289,10 @@ fn numbers_and_dates_are_read_or_name_their_setting() {
         ("12,5 1.234", "decimal = '.'\nmissing", Ok(&[0.0, 1.234])),
         ("1,234", "", Err("`decimal = \",\"`")),
         ("12,5 1.234", "", Err("row 3, column \"a\": \"1.234\" is ambiguous")),
+        ("1.234,50 1.234", "", Err("\"1.234\" is ambiguous")),
+        ("12,5 2.1 1.234", "", Err("\"1.234\" is ambiguous")),
+        ("12,5 2.1 1,234", "", Err("\"1,234\" is ambiguous")),
+        ("2,500", "decimal = '.'", Err("If the comma separates thousands")),
         ("12,5", "decimal = '.'", Err("`decimal = \",\"`")),
         ("1.234,5 -1,234,567.5 1\u{a0}234,5", "", Ok(&[1234.5, -1_234_567.5, 1234.5])),
         ("1.23,5", "", Err("is not a number")),
@@ -353,4 +357,17 @@ fn json_may_have_bare_floats_and_names_in_capitals() {
     assert_eq!(inputs(&batch), (vec![vec![Salt::new("k").key(b"\" NaN")]], vec![7.0]));
     let infinite = text("x.jsonl", r#"{"k": 1, "x": Infinity}"#, schema);
     assert!(message(infinite).contains("not a finite number"));
+}
+
+#[test]
+fn rows_that_fit_commas_and_semicolons_need_a_delimiter() {
+    let dir = TestDir::new();
+    let read = |content: &str, settings: &str| {
+        let text = format!("[[number]]\ncolumn = 'b'\n[file]\ncolumns = ['a', 'b']\n{settings}");
+        all(&[&dir.file("x.csv", content)], schema(&text))
+    };
+    let prices = "pen;1,5\nink;2,25\n";
+    assert!(message(read(prices, "")).contains("set `delimiter`"));
+    assert_eq!(read(prices, "delimiter = ';'").expect("declared").numbers, [1.5, 2.25]);
+    assert_eq!(read("pen;ink,1\npad;map,2\n", "").expect("lists").numbers, [1.0, 2.0]);
 }

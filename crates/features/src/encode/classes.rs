@@ -59,14 +59,19 @@ impl Classes {
         row: usize,
         scratch: &mut Scratch,
     ) -> Result<Option<f32>, Fault> {
+        let by_number = |number: f64| {
+            self.by_number.iter().find(|&&(known, _)| known == number).map(|&(_, index)| index)
+        };
         let index = match column.text(row, scratch) {
             Ok(None) => return Ok(None),
-            Ok(Some(text)) => self.by_text.get(text).copied().ok_or_else(|| show(text)),
+            Ok(Some(text)) => match self.by_text.get(text) {
+                Some(&index) => Ok(index),
+                None => column.spelled_number(text)?.and_then(by_number).ok_or_else(|| show(text)),
+            },
             // A number such as 4.5 cannot be a key, but it can match the class "4.5".
             Err(fault) => {
                 let number = column.comparable(row)?.ok_or(fault)?;
-                let found = self.by_number.iter().find(|&&(known, _)| known == number);
-                found.map(|&(_, index)| index).ok_or_else(|| number.to_string())
+                by_number(number).ok_or_else(|| number.to_string())
             }
         };
         index.map(|index| Some(index as f32)).map_err(|value| {

@@ -14,7 +14,7 @@ use arrow_array::types::{ArrowPrimitiveType, Float16Type};
 use arrow_buffer::{NullBuffer, i256};
 
 use crate::encode::canonical::{self, Moment, SECOND_NS};
-use crate::encode::notation::Notation;
+use crate::encode::notation::{DecimalMark, Notation};
 use crate::encode::rules::Rules;
 use crate::{Keys, Salt};
 
@@ -208,7 +208,9 @@ impl<'a> Column<'a> {
         }
         scratch.text.clear();
         let text: &str = match &self.values {
-            Values::Text(text) => return self.rules.text(text.get(i), &mut scratch.text),
+            Values::Text(text) => {
+                return self.rules.text(self.notation.whole(text.get(i)), &mut scratch.text);
+            }
             Values::Dictionary { keys, values } => return values.text(keys[i], scratch),
             Values::Signed(values) => scratch.digits.format(values[i]),
             Values::Unsigned(values) => scratch.digits.format(values[i]),
@@ -277,7 +279,8 @@ impl<'a> Column<'a> {
                 })
             }
             (Values::Text(text), Some(salt)) => self.fill(out, |i| {
-                Ok(self.rules.text(text.get(i), &mut scratch.text)?.map(|text| salt.key(text)))
+                let text = self.notation.whole(text.get(i));
+                Ok(self.rules.text(text, &mut scratch.text)?.map(|text| salt.key(text)))
             }),
             (Values::Signed(values), Some(salt)) if self.rules.missing.numbers.is_empty() => {
                 let keys = salt.integer_keys(values);
@@ -352,6 +355,12 @@ impl<'a> Column<'a> {
         } else {
             Ok(Some(number))
         }
+    }
+
+    /// Returns the number of a [`Column::text`] such as `4,5`, which matches the word "4.5".
+    pub(crate) fn spelled_number(&self, text: &[u8]) -> Result<Option<f64>, Fault> {
+        let has_comma = self.notation.decimal != DecimalMark::Point && text.contains(&b',');
+        has_comma.then(|| self.notation.decimal(text)).flatten().transpose()
     }
 
     /// Like [`Column::number`], but for a comparison with a number in the schema. The 32-bit float

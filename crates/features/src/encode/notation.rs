@@ -1,7 +1,7 @@
 //! Reads numbers and times as people write them, such as `12,5` and `31 Jan 2026 8:30 PM`.
 //!
-//! Only text that is no plain number or ISO 8601 time gets here. Keys never do, because their
-//! [canonical text](super::canonical) is part of trained models.
+//! Only text that is no plain number or ISO 8601 time gets here. The one rule for keys is
+//! [`Notation::whole`], because their [canonical text](super::canonical) is part of trained models.
 
 use std::str::FromStr as _;
 
@@ -24,6 +24,10 @@ pub struct Notation {
     pub decimal: DecimalMark,
     /// `None` if each date must show its own order.
     pub date_order: Option<DateOrder>,
+    /// Whether the key `7,0` is 7, as `7.0` is.
+    pub has_comma_keys: bool,
+    /// Whether the values at hand have decimal commas, although the file's first rows left it open.
+    pub has_shown_commas: bool,
 }
 
 /// The character before the fraction of a number.
@@ -38,43 +42,83 @@ pub enum DecimalMark {
 }
 
 impl DecimalMark {
-    /// Returns the mark of a number such as `12,5`, in which it cannot separate thousands.
+    /// Returns the mark of a number such as `12,5` or `1.234,5`, if it cannot separate thousands.
     #[must_use]
     pub fn shown_by(text: &[u8]) -> Option<Self> {
         let shows = |mark| text.contains(&mark) && !may_group_thousands(text, mark);
-        if shows(b',') {
-            with_comma(text).map(|_| Self::Comma)
-        } else {
-            shows(b'.').then(|| parse_float(text))?.map(|_| Self::Point)
+        if shows(b',') && with_comma(text).or_else(|| with_thousands(text, ',')).is_some() {
+            return Some(Self::Comma);
         }
+        let number = || parse_float(text).or_else(|| with_thousands(text, '.'));
+        shows(b'.').then(number)?.map(|_| Self::Point)
+    }
+
+    /// Returns true if the commas of `text`, if it has any, can be the decimal mark.
+    #[must_use]
+    pub fn explains_commas(text: &[u8]) -> bool {
+        !text.contains(&b',') || with_comma(text).or_else(|| with_thousands(text, ',')).is_some()
     }
 }
 
 impl Notation {
-    pub(crate) const PLAIN: Self = Self { decimal: DecimalMark::Point, date_order: None };
+    pub(crate) const PLAIN: Self = Self {
+        decimal: DecimalMark::Point,
+        date_order: None,
+        has_comma_keys: false,
+        has_shown_commas: false,
+    };
 
     /// Returns `field` with this notation, which [`Column`](super::column::Column) then follows.
     #[must_use]
     pub fn attach(self, field: &Field) -> Field {
         let order = self.date_order.map_or(ORDERS.len(), |order| order as usize);
         let mut field = field.clone();
-        field.metadata_mut().insert(NOTATION.to_owned(), format!("{}{order}", self.decimal as u8));
+        let text = format!("{}{order}{}", self.decimal as u8, u8::from(self.has_comma_keys));
+        field.metadata_mut().insert(NOTATION.to_owned(), text);
         field
     }
 
     /// Returns the notation that is attached to `field`.
     #[must_use]
     pub fn of(field: &Field) -> Option<Self> {
-        let &[decimal, order] = field.metadata().get(NOTATION)?.as_bytes() else { return None };
+        let &[decimal, order, keys] = field.metadata().get(NOTATION)?.as_bytes() else {
+            return None;
+        };
         let index = |digit: u8| usize::from(digit.wrapping_sub(b'0'));
         let date_order = ORDERS.get(index(order)).copied();
-        Some(Self { decimal: *MARKS.get(index(decimal))?, date_order })
+        let decimal = *MARKS.get(index(decimal))?;
+        Some(Self { decimal, date_order, has_comma_keys: keys == b'1', ..Self::PLAIN })
+    }
+
+    /// Returns the notation of a column with these values. Other columns, and rows far from the
+    /// file's start, may differ from what has decided the file's mark.
+    pub(crate) fn among<'a>(self, mut values: impl Iterator<Item = &'a [u8]>) -> Self {
+        let has_comma = |text: &[u8]| {
+            text.contains(&b',') && DecimalMark::shown_by(text) == Some(DecimalMark::Comma)
+        };
+        let has_shown_commas = self.decimal == DecimalMark::Either && values.any(has_comma);
+        Self { has_shown_commas, ..self }
+    }
+
+    /// Returns the integer of a key such as `7,0`, which pandas writes in a column with gaps.
+    #[inline]
+    pub(crate) fn whole(self, text: &[u8]) -> &[u8] {
+        if !self.has_comma_keys {
+            return text;
+        }
+        let Some(comma) = memchr::memchr(b',', text) else { return text };
+        let (whole, zeros) = (&text[..comma], &text[comma + 1..]);
+        let digits = whole.strip_prefix(b"-").unwrap_or(whole);
+        let is_whole = (whole == b"0" || matches!(digits, [b'1'..=b'9', ..]))
+            && digits.iter().all(u8::is_ascii_digit)
+            && matches!(zeros, b"0" | b"00");
+        if is_whole { whole } else { text }
     }
 
     /// Returns false if text such as `1.234` is in doubt, although Rust can parse it.
     #[inline]
     pub(crate) fn trusts_points(self) -> bool {
-        self.decimal != DecimalMark::Comma
+        self.decimal != DecimalMark::Comma && !self.has_shown_commas
     }
 
     /// Parses a number, a boolean or a time, ignoring surrounding whitespace.
@@ -83,6 +127,10 @@ impl Notation {
         let time = || Some(self.moment(text)?.map(Moment::number));
         self.decimal(text).or_else(|| plain().map(Ok)).or_else(time).unwrap_or_else(|| {
             let hint = match with_comma(text) {
+                Some(_) if may_group_thousands(text, b',') => {
+                    ". If the comma separates thousands, remove it. If it is the decimal mark, set \
+                     `decimal = \",\"` under [file] in the schema"
+                }
                 Some(_) => ". For decimal commas, set `decimal = \",\"` under [file] in the schema",
                 None => "",
             };
@@ -97,6 +145,7 @@ impl Notation {
         let doubtful = match self.decimal {
             DecimalMark::Point => return with_thousands(text, '.').map(Ok),
             DecimalMark::Comma => b'.',
+            DecimalMark::Either if self.has_shown_commas && !text.contains(&b',') => b'.',
             DecimalMark::Either => b',',
         };
         if !may_group_thousands(text, doubtful) {

@@ -8,7 +8,7 @@ pub(crate) const FILE_FLAGS: &str =
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Notation {
-    /// Encoding of text files, such as windows-1252 or utf-16 [default: the schema's, or UTF-8]
+    /// Encoding of text files, such as windows-1252 or utf-16 [default: UTF-8, or a schema file's]
     #[arg(long, value_name = "NAME", help_heading = "Notation")]
     encoding: Option<String>,
     /// Decimal mark of CSV and TSV files, "." or "," [default: the schema's, or as the file shows]

@@ -105,7 +105,8 @@ impl Common {
 
     /// Returns the model's options for text files, with the flags applied.
     pub(super) fn file_spec(&self, model: &Predictor) -> anyhow::Result<FileSpec> {
-        let mut file = model.schema().spec().file.clone();
+        // Any UTF-8 file is also valid in an encoding such as Windows-1252, with other keys.
+        let mut file = FileSpec { encoding: None, ..model.schema().spec().file.clone() };
         self.notation.apply(&mut file)?;
         if let Some(format) = &self.format {
             file.format = Some(serde_json::from_value(format.as_str().into())?);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use arrow_array::RecordBatch;
-use downpour_features::encode::notation::Notation;
+use downpour_features::encode::notation::{DecimalMark, Notation};
 use downpour_features::{Result, Schema};
 
 use super::{Files, has_fields_of, names};
@@ -88,7 +88,14 @@ impl Files {
     pub(super) fn notation(&self, file: &DataFile) -> Notation {
         let date_order = self.listing.spec.date_order;
         match &file.content {
-            Content::Delimited { layout, .. } => Notation { decimal: layout.decimal, date_order },
+            Content::Delimited { layout, .. } => {
+                // Models have been trained on such keys as they stand, with a declared delimiter.
+                let spec = &self.listing.spec;
+                let may_rewrite = spec.decimal.is_some() || spec.delimiter.is_none();
+                let has_comma_keys = may_rewrite && layout.decimal != DecimalMark::Point;
+                let decimal = layout.decimal;
+                Notation { decimal, date_order, has_comma_keys, ..Notation::default() }
+            }
             _ => Notation {
                 date_order,
                 ..self.notations.get(file.path()).copied().unwrap_or_default()

@@ -169,6 +169,10 @@ impl<'a> Column<'a> {
                 ));
             }
         };
+        let notation = match &values {
+            Values::Text(text) => notation.among((0..array.len()).map(|i| text.get(i))),
+            _ => notation,
+        };
         Ok(Self { rows: array.len(), nulls: array.nulls(), values, rules, notation })
     }
 }
