@@ -119,6 +119,12 @@ pub(crate) fn parse_size(text: &str) -> Option<u64> {
     downpour_core::model::storage::parse_size(text)
 }
 
+/// Returns the unit in which `time` is a recent Unix time, such as `seconds`.
+#[pyfunction]
+pub(crate) fn time_unit(time: f64) -> Option<&'static str> {
+    TimeUnit::of_recent(time as i64).map(TimeUnit::plural)
+}
+
 fn read(
     paths: &[String],
     encoder: &Encoder,

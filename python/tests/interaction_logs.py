@@ -27,9 +27,17 @@ def parts(data):
     return [rows(path) for path in (data.train, data.validation, data.test)]
 
 
+def without_copies(log, ordered):
+    log = log.sort_values("time", kind="stable").reset_index(drop=True)
+    if not ordered:
+        return log.drop_duplicates()
+    others = log.drop(columns="user")
+    return log[others.ne(others.groupby(log["user"]).shift()).any(axis=1)]
+
+
 def events_of(log, keep_repeats=False, ordered=False):
     """Returns the events in order. Each has its `moment`, and all those `before` it."""
-    log = log.sort_values("time", kind="stable").drop_duplicates()
+    log = without_copies(log, ordered)
     log = log.astype(object).where(log.notna(), None)
     seen = defaultdict(list)
     events = []

@@ -8,7 +8,15 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from interaction_logs import events_of, expected_parts, generated_log, parts, records, rows
+from interaction_logs import (
+    events_of,
+    expected_parts,
+    generated_log,
+    parts,
+    records,
+    rows,
+    without_copies,
+)
 from pages import DOCS
 from support import start_spark
 
@@ -34,8 +42,9 @@ def test_pairs_have_only_earlier_items(tmp_path, split_at, keep_repeats, ordered
     train, _, test = expected = expected_parts(log, **options)
     assert parts(data) == expected
     assert Counter(dict(rows(data.items))) == Counter(row[1] for row in train)
-    assert data.counts["duplicates"] == log.duplicated().sum() > 0
-    assert data.counts["repeats"] == log.drop_duplicates().duplicated(["user", "item"]).sum()
+    distinct = without_copies(log, ordered)
+    assert data.counts["duplicates"] == len(log) - len(distinct) > 0
+    assert data.counts["repeats"] == distinct.duplicated(["user", "item"]).sum()
     assert data.counts["untested_users"] == len(set(log.user) - {row[0] for row in test}) > 0
 
 

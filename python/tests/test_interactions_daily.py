@@ -92,16 +92,79 @@ def test_a_day_needs_a_folder_that_trains_all_and_its_tables(tmp_path):
         prepare(LOG, tmp_path / "all", **ALL, **TABLES).append(day)
 
 
-def test_a_day_that_was_interrupted_is_completed_by_the_next(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_opened", [False, True])
+def test_a_day_that_was_interrupted_is_completed(tmp_path, monkeypatch, is_opened):
     whole = prepare(LOG, tmp_path / "whole", **ALL)
     data = prepare(LOG[LOG.time < 10], tmp_path / "days", **ALL)
     replace, moves = Path.replace, iter(range(2))
     with monkeypatch.context() as patch, pytest.raises(StopIteration):
         patch.setattr(Path, "replace", lambda *paths: (next(moves), replace(*paths)))
         data.append(LOG[LOG.time.between(10, 19)])
+    if is_opened:
+        data = Prepared(tmp_path / "days")
+        assert len(rows(data.train)) == data.counts["train"] == len(events_of(LOG[LOG.time < 20]))
     data.append(LOG[LOG.time >= 20])
     assert (rows(data.train), rows(data.users)) == (rows(whole.train), rows(whole.users))
     assert data.counts == whole.counts
+
+
+def test_times_in_different_units_are_refused(tmp_path):
+    def log(*times):
+        return {"user": [1] * len(times), "item": times, "time": times}
+
+    now = 1_767_225_600
+    units = r"in milliseconds \(\d+\) and in seconds|in seconds \(\d+\) and in milliseconds"
+    prices = Table({"item": [0], "at": [now + 9], "price": [1]}, {"price": "number"}, time="at")
+    for call in (
+        lambda: prepare(log(now, 1000 * now), tmp_path / "mixed", **ALL),
+        lambda: prepare(log(1000 * now), tmp_path / "table", **ALL, items=prices),
+        lambda: prepare(log(now), tmp_path / "days", **ALL).append(log(1000 * now)),
+    ):
+        with pytest.raises(downpour.DataError, match=units):
+            call()
+    assert len(rows(Prepared(tmp_path / "days").append(log(now + 1)))) == 1
+
+
+@pytest.mark.parametrize(
+    ("ids", "times", "message"),
+    [([7, 8], [0, None], "item 8 has no 'at'"), (["7", "A9"], [0, 0], "cannot have the item A9")],
+)
+def test_no_row_of_the_items_is_dropped(tmp_path, ids, times, message):
+    items = Table({"item": ids, "at": times, "price": [1, 2]}, {"price": "number"}, time="at")
+    with pytest.raises(downpour.DataError, match=message):
+        prepare(LOG, tmp_path / "data", **ALL, items=items)
+
+
+def test_names_that_would_be_ignored_or_misread_are_refused(tmp_path):
+    with pytest.raises(ValueError, match="no column 'user' is read"):
+        prepare(LOG.rename(columns={"user": "id"}), tmp_path / "a", user="id", missing={"user": []})
+    with pytest.raises(ValueError, match="range of columns"):
+        prepare(LOG.assign(**{"c1..c3": 1}), tmp_path / "b", columns={"c1..c3": "key"})
+
+
+def test_an_ordered_log_may_return_to_an_item(tmp_path):
+    log = {"user": [1] * 4, "item": list("abba"), "time": [1] * 4}
+    data = prepare(log, tmp_path / "data", **ALL, ordered=True, keep_repeats=True)
+    assert [row["item"] for row in records(data.train)] == list("aba")
+    assert data.counts["duplicates"] == 1
+
+
+def test_decimal_commas_give_the_ids_and_labels_of_a_clean_file(tmp_path):
+    log = pd.DataFrame({"user": 1, "item": [7, 8, 9, None], "time": 1, "stars": [5, 4.5, 1, 5]})
+    schema = {"dim": 1, "key": [{"column": "item"}]}
+    stars = {"column": "stars"}
+    labels = [stars | {"positive": ["4.5", "5"]}], [stars | {"classes": ["1", "4.5", "5"]}]
+    results = []
+    for name, options in (("clean", {}), ("commas", {"sep": ";", "decimal": ","})):
+        log.to_csv(path := tmp_path / f"{name}.csv", index=False, **options)
+        clicks = {"action": "stars", "labels": {"click": [4.5, 5]}}
+        own = [rows(prepare(path, tmp_path / name, "clicks", **ALL, **clicks).train)]
+        for label in labels:
+            [batch] = downpour.Dataset(path, schema | {"label": label})
+            own += [batch["item"].tolist(), batch.labels.tolist()]
+        results.append(own)
+    assert results[0] == results[1]
+    assert [row[-1] for row in results[0][0]] == [1, 1, 0]
 
 
 def test_users_have_their_history_after_each_part(tmp_path):

@@ -100,6 +100,18 @@ def has_dates(database: Database, table: str = "log") -> bool:
     return types(database, table)["time"].startswith(("DATE", "TIMESTAMP"))
 
 
+def require_one_unit(database: Database, subject: str, *tables: str) -> None:
+    """Fails if the first and last times of the tables are Unix times in different units."""
+    if has_dates(database):
+        return
+    ends = " union all ".join(f"select unnest([min(time), max(time)]) from {own}" for own in tables)
+    times = [time for (time,) in database.sql(ends).fetchall() if time is not None]
+    examples = {unit: time for time in times if (unit := _native.time_unit(time))}
+    if len(examples) > 1:
+        found = " and in ".join(f"{unit} ({time})" for unit, time in examples.items())
+        raise DataError(f"{subject} seem to be in {found}; convert them to one unit")
+
+
 def write(database: Database, query: str, path: Path, group_rows: int = 1 << 16) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     options = f"format parquet, row_group_size {group_rows}"

@@ -1,6 +1,7 @@
 """Turns the rows of a log into events: distinct, numbered in the order of time, and in parts."""
 
 import numbers
+import re
 from collections.abc import Sequence
 from datetime import date, datetime, timezone
 from typing import NamedTuple
@@ -8,7 +9,16 @@ from typing import NamedTuple
 from downpour._base import _check
 from downpour.data._source import Data
 from downpour.errors import DataError
-from downpour.interactions._database import Database, counts, first, has_dates, literal, types
+from downpour.interactions._database import (
+    Database,
+    counts,
+    first,
+    has_dates,
+    literal,
+    require_one_unit,
+    stored,
+    types,
+)
 from downpour.interactions._load import Input, load
 from downpour.interactions._settings import PARTS, Settings
 
@@ -70,6 +80,9 @@ def load_log(database: Database, log: Data, settings: Settings, has_past: bool) 
     wanted = types(database, "past") if has_past else {"action": "VARCHAR"}
     inputs = _inputs(settings)
     forms = load(database, "log", log, inputs, settings.file, settings.missing, wanted)
+    require_one_unit(database, "log: its times", "log")
+    if has_past:
+        require_one_unit(database, "log: its times and those of the earlier days", "log", "past")
     if "time" in settings.parallel.values() and types(database, "log")["time"] == "DOUBLE":
         limit = 2**24 if "float32" in forms["time"] else 2**53
         query = f"select time from log where time != trunc(time) or abs(time) >= {limit}"
@@ -82,6 +95,13 @@ def load_log(database: Database, log: Data, settings: Settings, has_past: bool) 
     return counts(database, f"select count(*) as rows, {absent} from log")
 
 
+def _spellings(action: str) -> list[str]:
+    """Returns the texts that match an action, as they would match `positive` in a schema."""
+    if re.fullmatch(r"-?\d+\.\d+", action):
+        return [action, action.replace(".", ",")]
+    return [action, *{"0": ["false"], "1": ["true"]}.get(action, [])]
+
+
 def _labels(database: Database, settings: Settings) -> str:
     """Returns the SQL for the labels of a row, and for whether its user chose the item."""
     conditions = {}
@@ -90,7 +110,7 @@ def _labels(database: Database, settings: Settings) -> str:
         inputs = [Input("action", "key", "action")]
         load(database, "labels", {"action": actions}, inputs, {}, None, {"action": "VARCHAR"})
         found = database.sql("select action from labels where action is not null").fetchall()
-        listed = ", ".join(literal(action) for (action,) in found)
+        listed = ", ".join(literal(own) for (action,) in found for own in _spellings(action))
         conditions[name] = f"list_contains([{listed}], action)"
     labels = [
         f"({conditions.get(own.name, 'true')})::int as {own.value}"
@@ -106,10 +126,17 @@ def find_events(database: Database, settings: Settings, start: int | None) -> di
     """
     columns = ", ".join(own.value for own in _inputs(settings))
     is_complete = " and ".join(f'"{role}" is not null' for role in settings.roles)
+    complete = f"from log where {is_complete}"
+    rows = counts(database, f"select count(*) as rows {complete}")["rows"]
+    distinct = f"select {columns} {complete} group by {columns} order by time, min(line)"
+    if settings.ordered:
+        # After another event of its user, an equal line has a later moment, and is no copy.
+        lines = stored(database, "lines", f"{complete} order by user, time, line")
+        is_new = f"row({columns}) is distinct from lag(row({columns})) over ()"
+        distinct = f"select {columns} from ({lines} qualify {is_new}) order by time, line"
     database.execute(f"""
-        create table distinct_rows as
-        select {columns}, count(*) as copies from log where {is_complete}
-        group by {columns} order by time, min(line);
+        create table distinct_rows as {distinct};
+        drop table if exists lines;
         create or replace table staged_log as from staged_log limit 0;
         create view numbered as
         select {columns}, {_labels(database, settings)}, rowid + {start or 0} as seq
@@ -131,8 +158,8 @@ def find_events(database: Database, settings: Settings, start: int | None) -> di
         create view kept as
         select * exclude (is_repeat) from marked where not {dropped}
     """)
-    query = """
-        from (select sum(copies - 1) as duplicates from distinct_rows),
+    query = f"""
+        from (select {rows} - count(*) as duplicates from distinct_rows),
             (select count_if(is_repeat) as repeats from marked)
     """
     found = counts(database, query)
@@ -146,8 +173,9 @@ def _require_later(database: Database) -> None:
     if late := counts(database, query)["late"]:
         end = first(database, "select max(time) from past")
         raise DataError(
-            f"log: the folder has the events up to {end}, and {late} of these are not later; pass "
-            "only later events, or prepare all days again"
+            f"log: the folder has the events up to {end}, and {late} of these are not later. If "
+            "an interrupted call had this day, it is in the folder. Otherwise pass only later "
+            "events, or prepare all days again"
         )
 
 

@@ -6,7 +6,7 @@ import logging
 import os
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import asdict
 from pathlib import Path
 from typing import TypedDict
@@ -69,6 +69,7 @@ def create(
     offers_dates: bool | None,
 ) -> None:
     """`offers_dates` says whether `offered_for` is meant for dates, if it is set."""
+    settings.check_missing(tables)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with _workplace(folder.parent, memory) as (database, output):
         counts = _events.load_log(database, log, settings, has_past=False)
@@ -98,12 +99,26 @@ def create(
 
 
 @contextmanager
-def opened_to_grow(folder: Path) -> Iterator[Description]:
+def _locked(folder: Path) -> Iterator[None]:
     """Keeps other writers out, and completes the day at which an earlier one was stopped."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         _move_pending(folder)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def open_whole(folder: Path) -> Description:
+    """Like `describe`, for a reader, which must not see a part of a day."""
+    with _locked(folder) if (folder / _PENDING).exists() else nullcontext():
+        return describe(folder)
+
+
+@contextmanager
+def opened_to_grow(folder: Path) -> Iterator[Description]:
+    with _locked(folder):
         description = describe(folder)
         if "days" not in description:
             raise UsageError(
@@ -111,8 +126,6 @@ def opened_to_grow(folder: Path) -> Iterator[Description]:
                 "ones; prepare the log again with shares=(1, 0, 0)"
             )
         yield description
-    finally:
-        os.close(descriptor)
 
 
 def append(
@@ -124,6 +137,7 @@ def append(
     memory: int,
 ) -> str:
     """Returns the name of the day's file."""
+    settings.check_missing(tables)
     split = Split(shares=(1, 0, 0))
     with _workplace(folder, memory) as (database, output):
         stored = _files.open_past(database, folder, old["days"])

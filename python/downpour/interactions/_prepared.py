@@ -50,7 +50,7 @@ class Prepared:
 
     def __init__(self, directory: _check.Path) -> None:
         self._root = root = Path(_check.path("directory", directory)).expanduser().absolute()
-        description = _folder.describe(root)
+        description = _folder.open_whole(root)
         settings = _stored_settings(description) if "settings" in description else None
         self.train = root / "train.parquet"
         self.validation = root / "validation.parquet"

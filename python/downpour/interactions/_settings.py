@@ -1,6 +1,7 @@
 """The options of `prepare`, their checks, and the columns that follow from them."""
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal, NamedTuple
@@ -140,7 +141,19 @@ class Settings:
         for name in [*(own.name for own in self.lists), *features, *labels]:
             if name.lower() in taken or (name.lower() == "events" and name in self.item_columns):
                 raise ValueError(f"the prepared files would have two columns {name!r}; rename one")
+            if re.fullmatch(r"(.*?)\d+\.\.\1\d+", name):
+                raise ValueError(f"a schema would take {name!r} for a range of columns; rename it")
             taken.add(name.lower())
+
+    def check_missing(self, tables: Mapping[str, Table]) -> None:
+        """Fails if `missing` names a column that is not read."""
+        read = {*self.roles.values(), *self.parallel, *self.columns}
+        for table in tables.values():
+            read |= {*table.columns, *filter(None, [table.id, table.time])}
+        if isinstance(self.missing, dict) and (unknown := self.missing.keys() - read):
+            raise ValueError(
+                f"missing: no column {min(unknown)!r} is read; use the names {sorted(read)}"
+            )
 
     def _check_parallel(self) -> None:
         if self.parallel and not self.history:

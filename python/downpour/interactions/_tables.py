@@ -3,7 +3,14 @@
 import logging
 
 from downpour.errors import DataError
-from downpour.interactions._database import Database, counts, first, has_dates, types
+from downpour.interactions._database import (
+    Database,
+    counts,
+    first,
+    has_dates,
+    require_one_unit,
+    types,
+)
 from downpour.interactions._load import Input, load
 from downpour.interactions._settings import Settings, Table, file_settings
 
@@ -28,10 +35,14 @@ def load_table(
     load(database, name, table.data, inputs, file_settings(table.file), settings.missing, wanted)
     values = ", ".join(own.value for own in features)
     # An ID that does not fit the log's type, such as 007 beside integers, is none of the log's.
-    own = f"""
-        select * replace (try_cast(id as {kind}) as id) from {name}
-        where try_cast(id as {kind})::{wanted["id"]} = id
-    """
+    fitted = f"try_cast(id as {kind})::{wanted['id']}"
+    own = f"select * replace (try_cast(id as {kind}) as id) from {name} where {fitted} = id"
+    unfit = f"select id from {name} where {fitted} is distinct from id"
+    if side == "item" and (odd := first(database, unfit)):
+        raise DataError(
+            f"items: the catalog cannot have the item {odd}, because the log's items have the type "
+            f"{kind}; pass those as text, or remove such items from the table"
+        )
     if table.time is None:
         database.execute(f"create table {side}_rows as select distinct id, {values} from ({own})")
         query = f"select id from {side}_rows group by id having count(*) > 1"
@@ -43,11 +54,15 @@ def load_table(
     else:
         if has_dates(database, name) != has_dates(database):
             raise DataError(f"{name}: column {table.time!r} must have times like those of the log")
+        require_one_unit(database, f"{name}: its times and those of the log", name, "events")
+        if undated := first(database, f"select id from ({own}) where time is null"):
+            raise DataError(
+                f"{name}: a row of the {side} {undated} has no {table.time!r}; remove it, or give "
+                "it a time before the log's if it has always held"
+            )
         database.execute(f"""
             create table {side}_rows as
-            with own as (
-                select *, {_instant(database, "time")} as since from ({own}) where time is not null
-            )
+            with own as (select *, {_instant(database, "time")} as since from ({own}))
             select id, since, {values} from own
             where line in (select max(line) from own group by id, since)
         """)
