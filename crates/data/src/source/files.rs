@@ -299,7 +299,10 @@ impl Files {
     /// without a schema.
     pub fn with_schema(&self, schema: &Schema) -> Result<Self> {
         let Listing { paths, spec, versions, files, .. } = &*self.listing;
-        let is_guessed = |file: &DataFile| matches!(&file.content, Content::Delimited { layout, .. } if !layout.is_plain());
+        let is_guessed = |file: &DataFile| match &file.content {
+            Content::Delimited { layout, .. } => !layout.is_plain(),
+            _ => false,
+        };
         if *spec == schema.spec().file && (self.wanted.is_some() || !files.iter().any(is_guessed)) {
             return Ok(self.clone().read_for(schema));
         }

@@ -77,7 +77,7 @@ impl Head<'_> {
     }
 
     /// Returns true if a file without a header, in which `dialect` finds commas between the fields,
-    /// may as well have semicolons and decimal commas. `widths` are those that it may have, if known.
+    /// may as well have semicolons and decimal commas. `widths` has its possible widths, if known.
     pub(crate) fn may_have_semicolons(&self, dialect: &Dialect, widths: &[usize]) -> bool {
         if self.spec.delimiter.is_some() || !dialect.has_delimiter(",") {
             return false;
