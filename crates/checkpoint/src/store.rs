@@ -7,6 +7,7 @@
 //! not exist, and the epoch, position and attempt in the name make it unique to one writer.
 
 mod download;
+mod prefix;
 mod probe;
 mod upload;
 
@@ -16,34 +17,33 @@ use std::time::Duration;
 use std::{fs, io};
 
 use bytes::Bytes;
-use downpour_store::{BucketPath, Kind, Problem};
+use downpour_store::{BucketPath, Kind, Problem, Provider};
 use futures::{StreamExt, stream};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::multipart::MultipartStore;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ObjectStore, ObjectStoreExt};
 use tracing::info;
 
 pub use downpour_store::{InvalidLocation, Location, Place};
 
 pub(crate) use self::download::{BLOCK_BYTES, Download};
+use self::prefix::Prefix;
 pub use self::upload::{Extent, Upload, rename_new};
 use crate::{Error, blocking};
 
 /// Objects up to this size are held in memory and transferred in a single request.
 const SINGLE_BYTES_MAX: u64 = 16 << 20;
-/// How long a request to a bucket is retried.
+/// How long a request to a bucket is retried while the store is busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRIES_MAX: usize = 6;
 
 /// A directory or bucket that stores checkpoints.
 #[derive(Clone, Debug)]
 pub struct Store {
     uri: String,
     objects: Arc<dyn ObjectStore>,
-    /// The key prefix of this store's objects in a bucket.
-    prefix: Path,
+    prefix: Prefix,
     backend: Backend,
 }
 
@@ -99,19 +99,14 @@ impl Store {
             static OBJECTS: LazyLock<Arc<InMemory>> = LazyLock::new(Arc::default);
             return Ok(Self::in_memory(uri, Arc::clone(&OBJECTS)));
         }
-        let retry = RetryConfig {
-            max_retries: RETRIES_MAX,
-            retry_timeout: RETRY_TIMEOUT,
-            ..RetryConfig::default()
-        };
         let misconfigured = |message| Error::Store {
             object: uri.into(),
             problem: Problem { kind: Kind::Misconfigured, message },
         };
-        let objects = downpour_store::connect(path, retry).map_err(misconfigured)?;
+        let objects = downpour_store::connect(path, RETRY_TIMEOUT).map_err(misconfigured)?;
         let prefix = Path::parse(path.key).map_err(|error| misconfigured(error.to_string()))?;
         let backend = Backend::Bucket(Arc::clone(&objects) as _);
-        Ok(Store { uri: uri.into(), objects, prefix, backend })
+        Ok(Store { uri: uri.into(), objects, prefix: Prefix::new(prefix), backend })
     }
 
     fn open_dir(uri: &str, dir: &std::path::Path, access: Access) -> Result<Store, Error> {
@@ -129,14 +124,14 @@ impl Store {
         Ok(Store {
             uri: uri.into(),
             objects: Arc::clone(&files) as _,
-            prefix: Path::default(),
+            prefix: Prefix::default(),
             backend: Backend::Directory(files),
         })
     }
 
     fn in_memory(uri: &str, objects: Arc<InMemory>) -> Store {
         let backend = Backend::Bucket(Arc::clone(&objects) as _);
-        Store { uri: uri.into(), objects, prefix: Path::default(), backend }
+        Store { uri: uri.into(), objects, prefix: Prefix::default(), backend }
     }
 
     /// Returns the store's URI without a trailing slash.
@@ -166,7 +161,7 @@ impl Store {
     /// Fails if the object does not exist or is larger than `bytes_max`.
     pub async fn read(&self, object: &str, bytes_max: u64) -> Result<Bytes, Error> {
         let failed = |source| self.map_error(object, source);
-        let response = self.objects.get(&self.path(object)).await.map_err(failed)?;
+        let response = self.objects.get(&self.path(object).await?).await.map_err(failed)?;
         let bytes = response.meta.size;
         if bytes > bytes_max {
             return Err(Error::Size { object: self.full_name(object), bytes, expected: bytes_max });
@@ -179,7 +174,7 @@ impl Store {
     /// # Errors
     /// Fails if the object is missing or has another size, or the store fails.
     pub async fn check_size(&self, object: &str, expected: u64) -> Result<(), Error> {
-        let found = self.objects.head(&self.path(object)).await;
+        let found = self.objects.head(&self.path(object).await?).await;
         let bytes = found.map_err(|source| self.map_error(object, source))?.size;
         match bytes == expected {
             true => Ok(()),
@@ -192,7 +187,7 @@ impl Store {
     /// # Errors
     /// Fails if the store cannot be listed.
     pub async fn list_dirs(&self, dir: &str) -> Result<Vec<String>, Error> {
-        let path = self.path(dir);
+        let path = self.path(dir).await?;
         let listed = self.objects.list_with_delimiter(Some(&path)).await;
         let listed = listed.map_err(|source| self.map_error(dir, source))?;
         let names = listed.common_prefixes.iter().filter_map(Path::filename);
@@ -207,7 +202,7 @@ impl Store {
     /// # Errors
     /// Fails if the store cannot be listed.
     pub async fn list_sizes(&self, dir: &str) -> Result<BTreeMap<String, u64>, Error> {
-        let listed = self.objects.list_with_delimiter(Some(&self.path(dir))).await;
+        let listed = self.objects.list_with_delimiter(Some(&self.path(dir).await?)).await;
         let objects = listed.map_err(|source| self.map_error(dir, source))?.objects;
         Ok(objects
             .iter()
@@ -229,7 +224,7 @@ impl Store {
     }
 
     pub(crate) async fn delete_quietly(&self, object: &str) -> Result<(), Error> {
-        match self.objects.delete(&self.path(object)).await {
+        match self.objects.delete(&self.path(object).await?).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(source) => Err(self.map_error(object, source)),
         }
@@ -240,7 +235,7 @@ impl Store {
     /// # Errors
     /// Fails if the store cannot be read.
     pub async fn exists(&self, object: &str) -> Result<bool, Error> {
-        match self.objects.head(&self.path(object)).await {
+        match self.objects.head(&self.path(object).await?).await {
             Ok(_) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
             Err(source) => Err(self.map_error(object, source)),
@@ -255,7 +250,7 @@ impl Store {
     pub async fn delete_files(&self, dir: &str, is_own: fn(&str) -> bool) -> Result<(), Error> {
         let files = match &self.backend {
             Backend::Directory(files) => {
-                let path = files.path_to_filesystem(&self.path(dir));
+                let path = files.path_to_filesystem(&self.path(dir).await?);
                 let path = path.map_err(|source| self.map_error(dir, source))?;
                 self.on_disk(dir, move || delete_local_files(&path, is_own)).await?
             }
@@ -270,7 +265,8 @@ impl Store {
     /// Returns the number of deleted objects.
     async fn delete_objects(&self, dir: &str, is_own: fn(&str) -> bool) -> Result<usize, Error> {
         let names = self.list_sizes(dir).await?.into_keys().filter(|name| is_own(name));
-        let paths: Vec<_> = names.map(|name| Ok(self.path(&format!("{dir}/{name}")))).collect();
+        let folder = self.path(dir).await?;
+        let paths: Vec<_> = names.map(|name| Ok(folder.clone().join(name))).collect();
         let count = paths.len();
         let mut results = self.objects.delete_stream(stream::iter(paths).boxed());
         while let Some(result) = results.next().await {
@@ -279,16 +275,20 @@ impl Store {
                 Err(source) => return Err(self.map_error(dir, source)),
             }
         }
+        // With a hierarchical namespace, a folder is listed until it is deleted. That fails if
+        // anything is left in it.
+        if Provider::of(&self.uri) == Some(Provider::Azure) && !dir.is_empty() {
+            _ = self.objects.delete(&folder).await;
+        }
         Ok(count)
     }
 
     /// Returns the path of `object`. Validated names contain no characters with a special meaning
     /// in paths.
-    fn path(&self, object: &str) -> Path {
-        let parts = self.prefix.parts().map(|part| part.as_ref().to_owned());
-        Path::from_iter(
-            parts.chain(object.split('/').filter(|part| !part.is_empty()).map(Into::into)),
-        )
+    async fn path(&self, object: &str) -> Result<Path, Error> {
+        let prefix = self.prefix.get(&*self.objects).await;
+        let prefix = prefix.map_err(|source| self.map_error("", source))?.clone();
+        Ok(object.split('/').filter(|part| !part.is_empty()).fold(prefix, Path::join))
     }
 
     /// Runs an operation on the file of `object` on a blocking thread.

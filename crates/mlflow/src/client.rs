@@ -359,7 +359,10 @@ impl Client {
     }
 
     fn request(&self, method: Method, url: Url) -> RequestBuilder {
-        let request = self.http.request(method, url);
+        let mut request = self.http.request(method, url);
+        if let Some(workspace) = self.setting("MLFLOW_WORKSPACE") {
+            request = request.header("X-MLFLOW-WORKSPACE", workspace.trim());
+        }
         match (&self.login, self.setting("MLFLOW_TRACKING_TOKEN")) {
             (Some((user, password)), _) => request.basic_auth(user, Some(password)),
             (None, Some(token)) => request.bearer_auth(token),

@@ -213,6 +213,13 @@ pub fn ignores_signal(signal: i32) -> bool {
     }
 }
 
+/// Quotes `text` where needed, so that a shell reads it as one word of a command that we print.
+#[must_use]
+pub fn shell_word(text: impl std::fmt::Display) -> String {
+    let text = text.to_string().replace('\0', "");
+    shlex::try_quote(&text).map_or_else(|_| String::new(), Into::into)
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;

@@ -7,26 +7,27 @@
 #![warn(missing_docs)]
 
 mod location;
+mod transport;
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::future::BoxFuture;
-use http::header::CONTENT_RANGE;
 use http::{StatusCode, Uri};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3CopyIfNotExists};
 use object_store::azure::MicrosoftAzureBuilder;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
-};
+use object_store::client::HttpError;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::multipart::MultipartStore;
-use object_store::{ClientOptions, ObjectStore, RetryConfig};
+use object_store::path::Error as PathError;
+use object_store::{ObjectStore, RetryConfig};
 
 pub use location::{
     BucketPath, InvalidLocation, Location, Place, restore_slashes, strip_file_scheme,
 };
+use transport::Connector;
+pub use transport::{Attempts, is_temporary};
 
 /// The API of an object store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -84,37 +85,46 @@ pub trait Bucket: ObjectStore + MultipartStore {}
 impl<T: ObjectStore + MultipartStore> Bucket for T {}
 
 /// Creates a client for the bucket of `path`. Its credentials and endpoint come from the provider's
-/// environment variables. Sends no request.
+/// environment variables. Sends no request. While the store is [busy](is_temporary), each request
+/// is repeated for as long as `patience`.
 ///
 /// # Errors
 /// Returns a message if the scheme, the name or a variable is invalid.
-pub fn connect(path: BucketPath<'_>, retry: RetryConfig) -> Result<Arc<dyn Bucket>, String> {
+pub fn connect(path: BucketPath<'_>, patience: Duration) -> Result<Arc<dyn Bucket>, String> {
     downpour_platform::install_crypto_provider();
     let provider = Provider::of(path.root).ok_or_else(|| {
         format!("cannot read from {}://; use a local path, s3://, gs:// or az://", path.scheme)
     })?;
     let invalid = |error| format!("{error}; check the bucket's name, {}", provider.credentials());
+    // These retries are for connections that fail. They end soon, since the address may be wrong.
+    let retry = RetryConfig { max_retries: 6, retry_timeout: patience, ..RetryConfig::default() };
+    let connector = Connector { patience };
     Ok(match provider {
-        Provider::S3 => Arc::new(s3(path.bucket, retry)?),
+        Provider::S3 => Arc::new(s3(path.bucket, retry, connector)?),
         Provider::Google => {
             let builder = GoogleCloudStorageBuilder::from_env().with_url(path.root);
-            Arc::new(builder.with_retry(retry).build().map_err(invalid)?)
+            let built = builder.with_retry(retry).with_http_connector(connector).build();
+            Arc::new(built.map_err(|error| {
+                let types = "a file of the type `service_account` or `authorized_user`";
+                format!("{}, which must name {types}", invalid(error))
+            })?)
         }
         Provider::Azure => {
             let builder = MicrosoftAzureBuilder::from_env().with_url(path.root);
-            Arc::new(builder.with_retry(retry).build().map_err(invalid)?)
+            let built = builder.with_retry(retry).with_http_connector(connector).build();
+            Arc::new(built.map_err(invalid)?)
         }
     })
 }
 
-fn s3(name: &str, retry: RetryConfig) -> Result<AmazonS3, String> {
+fn s3(name: &str, retry: RetryConfig, connector: Connector) -> Result<AmazonS3, String> {
     let builder = AmazonS3Builder::from_env();
     check_settings(name, &builder)?;
     let builder = builder
         .with_bucket_name(name)
         .with_copy_if_not_exists(S3CopyIfNotExists::Multipart)
         .with_retry(retry)
-        .with_http_connector(Connector);
+        .with_http_connector(connector);
     builder.build().map_err(|error| format!("{error}; check the AWS_* environment variables"))
 }
 
@@ -167,36 +177,6 @@ fn unreachable_s3(cause: &str) -> String {
     }
 }
 
-#[derive(Debug)]
-struct Connector;
-
-impl HttpConnector for Connector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(PartialContent(ReqwestConnector::default().connect(options)?)))
-    }
-}
-
-/// Corrects the status of ranged responses. `rclone serve s3` sends the requested bytes with status
-/// 200, but `object_store` requires 206. It still checks the `Content-Range` header.
-#[derive(Debug)]
-struct PartialContent(HttpClient);
-
-impl HttpService for PartialContent {
-    fn call<'this: 'future, 'future>(
-        &'this self,
-        request: HttpRequest,
-    ) -> BoxFuture<'future, Result<HttpResponse, HttpError>> {
-        Box::pin(async move {
-            let mut response = self.0.execute(request).await?;
-            if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE)
-            {
-                *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-            }
-            Ok(response)
-        })
-    }
-}
-
 /// The kind of a [`Problem`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -206,6 +186,8 @@ pub enum Kind {
     Denied,
     /// The store did not answer.
     Unreachable,
+    /// The store has answered that it is throttling or out of order.
+    Busy,
     /// The file system has no space left.
     Full,
     /// Any other failure, which may be temporary.
@@ -242,6 +224,9 @@ impl Problem {
         } else if root.contains("URL scheme is not allowed") {
             let fix = format!("set {}_ALLOW_HTTP=true to allow that", provider.variable_prefix());
             problem(Kind::Misconfigured, &format!("the endpoint does not use HTTPS; {fix}"))
+        } else if Provider::of(uri).is_some() && chain().any(is_invalid_key) {
+            let fix = "rename or delete that object, which makes its whole folder unreadable";
+            problem(Kind::Misconfigured, &format!("{root}; {fix}"))
         } else if chain().any(<dyn Error>::is::<HttpError>) {
             problem(Kind::Unreachable, &provider.unreachable(&root))
         } else {
@@ -296,7 +281,9 @@ impl Problem {
             _ => {
                 let detail = element("Message").or_else(|| element("Code"));
                 let detail = detail.map_or_else(String::new, |detail| format!(" ({detail})"));
-                (Kind::Other, format!("the store answered {status}{detail}"))
+                let number = status.get(..3).and_then(|number| number.parse::<StatusCode>().ok());
+                let kind = if number.is_some_and(is_temporary) { Kind::Busy } else { Kind::Other };
+                (kind, format!("the store answered {status}{detail}"))
             }
         };
         Problem { kind, message }
@@ -307,6 +294,13 @@ impl Problem {
     pub fn is_permanent(&self) -> bool {
         matches!(self.kind, Kind::Misconfigured | Kind::Denied)
     }
+}
+
+fn is_invalid_key(error: &(dyn Error + 'static)) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(PathError::EmptySegment { .. } | PathError::BadSegment { .. })
+    )
 }
 
 impl std::fmt::Display for Problem {

@@ -59,7 +59,7 @@ impl Store {
         }
         let source = match &self.backend {
             Backend::Directory(files) => {
-                let path = files.path_to_filesystem(&self.path(object));
+                let path = files.path_to_filesystem(&self.path(object).await?);
                 let path = path.map_err(|source| self.map_error(object, source))?;
                 Source::File(self.on_disk(object, || File::open(path)).await?)
             }
@@ -112,7 +112,7 @@ impl Store {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
-        let read = self.objects.get_range(&self.path(object), range.clone()).await;
+        let read = self.objects.get_range(&self.path(object).await?, range.clone()).await;
         let bytes = read.map_err(|source| self.map_error(object, source))?;
         if bytes.len() as u64 != range.end - range.start {
             let problem =

@@ -140,7 +140,7 @@ impl Store {
             error => Problem { kind: Kind::Other, message: error.to_string() },
         };
         let message = match kind {
-            Kind::Other => format!("{step}: {message}; {fix}"),
+            Kind::Other | Kind::Busy => format!("{step}: {message}; {fix}"),
             _ => format!("{step}: {message}"),
         };
         Error::Store { object: self.uri.clone(), problem: Problem { kind, message } }

@@ -7,12 +7,14 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::transport::threads;
+use downpour_store::Attempts;
 use object_store::multipart::{MultipartStore, PartId};
-use object_store::{MultipartId, PutMode};
+use object_store::{MultipartId, PutMode, PutOptions};
 use tokio::task::JoinSet;
 
 use super::{Backend, SINGLE_BYTES_MAX, Store, Stored};
@@ -27,6 +29,10 @@ const PARTS_MAX: u64 = 10_000;
 const PARTS_IN_FLIGHT_MAX: usize = 2;
 /// The number of bytes after which the kernel is told to start writing a file to disk.
 const WRITEBACK_BYTES: u64 = 8 << 20;
+
+/// How often an object is created again after the store has found it, but does not have it.
+const CONFLICTS_MAX: u32 = 8;
+const CONFLICT_PAUSE: Duration = Duration::from_millis(100);
 
 /// An offset in a file, and the bytes that belong there.
 pub type Extent = (u64, Bytes);
@@ -58,7 +64,7 @@ impl Store {
     /// # Errors
     /// Fails if the object already exists or the store fails.
     pub async fn upload(&self, object: &str, bytes: u64) -> Result<Upload, Error> {
-        let path = self.path(object);
+        let path = self.path(object).await?;
         let failed = |source| self.map_error(object, source);
         let target = match &self.backend {
             _ if bytes <= SINGLE_BYTES_MAX => Target::Memory(vec![0; bytes as usize]),
@@ -107,6 +113,32 @@ impl Store {
         let mut upload = self.upload(object, bytes).await?;
         let written = upload.write(vec![(0, content)]).await;
         upload.end(written).await
+    }
+
+    /// Creates an object in a bucket with one conditional request.
+    async fn put_new(&self, object: &str, content: Bytes) -> Result<(), Error> {
+        let mode = if planted(Bug::StaleCheckpoint) { PutMode::Overwrite } else { PutMode::Create };
+        let path = self.path(object).await?;
+        let attempts = Attempts::default();
+        let mut options = PutOptions::from(mode);
+        options.extensions.insert(attempts.clone());
+        for conflicts in 1..=CONFLICTS_MAX {
+            let put = self.objects.put_opts(&path, content.clone().into(), options.clone()).await;
+            let exists = match put.map_err(|source| self.map_error(object, source)) {
+                Err(exists @ Error::Exists(_)) => exists,
+                put => return put.map(drop),
+            };
+            match self.read(object, content.len() as u64).await {
+                // An attempt whose answer was lost has created it.
+                Ok(found) if attempts.are_several() && found == content => return Ok(()),
+                Ok(_) | Err(Error::Size { .. }) => return Err(exists),
+                // S3 reports a conflict with any other request in the same way.
+                Err(Error::Missing(_)) => tokio::time::sleep(CONFLICT_PAUSE * conflicts).await,
+                Err(error) => return Err(error),
+            }
+        }
+        let source = io::Error::other("other requests keep conflicting with its creation");
+        Err(Error::Io { object: self.full_name(object), source })
     }
 }
 
@@ -199,12 +231,10 @@ impl Upload {
             Target::Memory(content) => {
                 #[cfg(feature = "sim")]
                 simulated_wait().await;
-                let stale = planted(Bug::StaleCheckpoint);
-                let mode = if stale { PutMode::Overwrite } else { PutMode::Create };
-                let path = store.path(object);
                 let content = Bytes::from(std::mem::take(content));
                 if let Backend::Directory(files) = &store.backend {
-                    let path = files.path_to_filesystem(&path).map_err(failed)?;
+                    let path = files.path_to_filesystem(&store.path(object).await?);
+                    let path = path.map_err(failed)?;
                     let write = || {
                         let staged = StagedFile::create(path)?;
                         let written = staged.write(&[(0, content)], false);
@@ -212,18 +242,18 @@ impl Upload {
                     };
                     store.on_disk(object, write).await?;
                 } else {
-                    store
-                        .objects
-                        .put_opts(&path, content.into(), mode.into())
-                        .await
-                        .map_err(failed)?;
+                    Box::pin(store.put_new(object, content)).await?;
                 }
             }
             Target::File(staged) => {
                 let staged = Arc::clone(staged);
                 store.on_disk(object, move || staged.publish()).await?;
             }
-            Target::Parts(parts) => parts.complete().await.map_err(failed)?,
+            Target::Parts(parts) => match parts.complete().await.map_err(failed) {
+                // If the answer was lost, the repeated request no longer finds the upload.
+                Err(Error::Missing(_)) => store.check_size(object, self.bytes).await?,
+                completed => completed?,
+            },
         }
         Ok(Stored { bytes: self.bytes, crc32 })
     }

@@ -19,9 +19,7 @@ use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use lru::LruCache;
 use object_store::path::Path;
-use object_store::{
-    Error as StoreError, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, RetryConfig,
-};
+use object_store::{Error as StoreError, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _};
 use parking_lot::Mutex;
 use tokio::runtime::{self, Runtime};
 use tokio::sync::Semaphore;
@@ -34,7 +32,7 @@ pub(crate) const CACHE_BYTES: u64 = 256 << 20;
 const CACHE_BLOCKS: NonZeroUsize = NonZeroUsize::new((CACHE_BYTES / BLOCK_BYTES) as usize).unwrap();
 const REQUEST_BYTES_MAX: u64 = 4 << 20;
 const REQUESTS_MAX: usize = 16;
-/// How long any request is retried. It is short, so that a wrong address is reported soon.
+/// How long any request is retried while the store is busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the read of a listed file is retried, so that training outlasts a restart of the store.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -44,24 +42,21 @@ const NO_ANSWER: &str = "the store does not answer";
 
 /// Creates a client for the bucket of `url`. Its credentials come from the environment.
 pub(crate) fn connect(url: &str) -> Result<Arc<dyn ObjectStore>> {
-    let retry = RetryConfig { max_retries: 5, retry_timeout: RETRY_TIMEOUT, ..Default::default() };
-    let bucket = downpour_store::connect(BucketPath::split(url).unwrap_or_default(), retry);
+    let bucket = downpour_store::connect(BucketPath::split(url).unwrap_or_default(), RETRY_TIMEOUT);
     Ok(bucket.map_err(|problem| Error::file(url, problem))?)
 }
 
 fn inaccessible(url: &str, error: &StoreError) -> Error {
     let problem = Problem::of(url, error);
-    let is_temporary =
-        problem.kind == Kind::Unreachable || error.to_string().contains("status code: 5");
-    let failed = |reason| match is_temporary {
-        true => Error::Unavailable { path: url.into(), reason },
-        false => Error::file(url, reason),
-    };
-    if problem.kind != Kind::Other {
-        return failed(problem.to_string());
+    match problem.kind {
+        Kind::Unreachable | Kind::Busy => {
+            return Error::Unavailable { path: url.into(), reason: problem.message };
+        }
+        Kind::Other => {}
+        _ => return Error::file(url, problem),
     }
     let advice = Provider::of(url).unwrap_or_default().advice();
-    failed(format!("cannot access the bucket ({}); {advice}", describe(error)))
+    Error::file(url, format!("cannot access the bucket ({}); {advice}", describe(error)))
 }
 
 /// Returns the error's message and its root cause on one line.

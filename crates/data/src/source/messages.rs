@@ -208,7 +208,10 @@ impl MessageDecoder {
 
 /// Returns an entry of the registry, or null for an unknown schema.
 fn get(registry: &Service, path: &[&str]) -> Result<Value> {
-    let (status, body) = registry.request(registry.endpoint(path), None)?;
+    let mut url = registry.endpoint(path);
+    // Old records outlive the soft deletion of the versions that their schemas refer to.
+    url.set_query((path[0] == "subjects").then_some("deleted=true"));
+    let (status, body) = registry.request(url, None)?;
     let fix = match status.as_u16() {
         200 if body["schema"].is_string() => return Ok(body),
         404 if body["error_code"] == SCHEMA_NOT_FOUND => return Ok(Value::Null),

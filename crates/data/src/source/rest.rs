@@ -55,7 +55,7 @@ impl Service {
         // The blocking client must not run on a thread of the caller's runtime.
         let sent = std::thread::scope(|scope| scope.spawn(|| self.send(url, form)).join());
         let cause = match sent.unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
-            Ok((status, _)) if matches!(status.as_u16(), 408 | 429 | 500..) => status.to_string(),
+            Ok((status, _)) if downpour_store::is_temporary(status) => status.to_string(),
             Ok(answer) => return Ok(answer),
             Err(error) => describe(&error.without_url()),
         };

@@ -296,10 +296,8 @@ impl Client {
                 }
                 ((api.event_error)(event.0), text((api.event_error_string)(event.0)))
             };
-            // A broker that stops during a handshake causes the same codes as one that refuses.
-            let is_cut_off = cause.contains("transport failure") || cause.contains("Timed out");
             match code {
-                AUTHENTICATION if !is_cut_off => refusal = Some(cause),
+                AUTHENTICATION if is_refusal(&cause) => refusal = Some(cause),
                 SSL if cause.contains("certificate") => refusal = Some(cause),
                 _ if cause.contains("brokers are down") => {}
                 _ => *self.last_failure.lock() = format!("; {cause}"),
@@ -455,11 +453,14 @@ impl Fetcher {
             return Err(client.error(TIMED_OUT));
         }
         let record = Record { message: Owned(message, client.api.message_destroy), client };
-        match record.raw().error {
-            0 => Ok(Fetched::Record(record)),
-            PARTITION_EOF => Ok(Fetched::End(record.offset())),
-            code => Err(client.error(code)),
-        }
+        let fetched = match record.raw().error {
+            0 => Fetched::Record(record),
+            PARTITION_EOF => Fetched::End(record.offset()),
+            code => return Err(client.error(code)),
+        };
+        // An old report must not turn a later timeout into a refusal.
+        client.take_refusal();
+        Ok(fetched)
     }
 }
 
@@ -511,5 +512,25 @@ impl Record<'_> {
             }
             (!value.is_null()).then(|| std::slice::from_raw_parts(value, length))
         }
+    }
+}
+
+/// Returns false for the errors of authentication that are outages. librdkafka has one code for all.
+fn is_refusal(cause: &str) -> bool {
+    // The report has only the body of the provider's answer. These are the errors of RFC 6749 5.2,
+    // and the words of other pages with the status 401 or 403.
+    const REFUSALS: [&str; 7] = [
+        "invalid_",
+        "unsupported_grant_type",
+        "access_denied",
+        "unauthorized",
+        "forbidden",
+        "bad request",
+        "certificate",
+    ];
+    match cause.to_lowercase().split_once("failed to acquire sasl oauthbearer token") {
+        Some((_, answer)) => REFUSALS.iter().any(|word| answer.contains(word)),
+        // A broker may stop during a handshake.
+        None => !(cause.contains("transport failure") || cause.contains("Timed out")),
     }
 }
