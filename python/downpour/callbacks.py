@@ -101,7 +101,10 @@ class TensorBoard(Callback):
             from torch.utils.tensorboard import SummaryWriter
 
             assert self._start is not None
-            directory = posixpath.join(self._directory, self._start.job.lstrip("/"))
+            # A name is no path, so its `..` must not leave the directory.
+            parts = filter(None, self._start.job.split("/"))
+            names = (part if part.strip(".") else part.replace(".", "%2E") for part in parts)
+            directory = posixpath.join(self._directory, *names)
             # The points of the first step itself are from the end of the previous run.
             step = self._start.step
             self._writer = SummaryWriter(directory, purge_step=step + 1 if step else 0)

@@ -189,6 +189,17 @@ def test_a_call_that_trains_nothing_leaves_the_curves(cluster, job, clicks, tmp_
     assert list(file.parent.iterdir()) == [file]
 
 
+def test_the_name_of_a_job_does_not_leave_the_folder_of_the_curves(cluster, clicks, tmp_path):
+    pytest.importorskip("tensorboard")
+    with cluster.job("../outside", shards=1) as job:
+        job.fit(
+            Net(), clicks, SCHEMA, callbacks=[downpour.callbacks.TensorBoard(tmp_path / "runs")]
+        )
+    cluster.delete_job(job.name)
+    [file] = tmp_path.rglob("events.*")
+    assert file.parent == tmp_path / "runs/%2E%2E/outside"
+
+
 def wandb_records(path):
     """Yields the records of an offline run, whose file is a LevelDB log behind a short header."""
     from wandb.proto.wandb_internal_pb2 import Record

@@ -107,7 +107,7 @@ impl Repository {
             return Ok(());
         };
         let Manifest { job, checkpoint, .. } = manifest;
-        let (uri, job) = (self.store().uri(), &job.name);
+        let (uri, job) = (downpour_platform::shell_word(self.store().uri()), &job.name);
         let problem = format!(
             "{cause}; put back a copy of that file, or accept its loss with `psctl checkpoint \
              restore {uri} {job} --checkpoint {checkpoint} --skip-damaged-attachments`"

@@ -50,7 +50,7 @@ impl Authority {
             return Err(anyhow!(
                 "{} already exists; run `psctl certs renew {}`, or choose another directory",
                 dir.join(name).display(),
-                dir.display()
+                downpour_platform::shell_word(dir.display())
             ));
         }
         let key = KeyPair::generate()?;

@@ -223,6 +223,7 @@ impl Follower {
     fn warn_once(&mut self, cause: Option<&'static str>) {
         if let Some(cause) = cause.filter(|&cause| self.warning != Some(cause)) {
             let Self { uri, job, channel, .. } = &*self;
+            let uri = downpour_platform::shell_word(uri);
             tracing::warn!(
                 "the new checkpoints of job {job:?} are not served, because {cause}; to serve \
                  them, run `psctl model promote {uri} {job} --channel {channel}`"

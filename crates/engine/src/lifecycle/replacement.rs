@@ -69,8 +69,9 @@ impl JobBuilder {
                 return refused("restore job", &refusal, "");
             }
             let fix = format!(
-                "; run `psctl checkpoint restore {uri} {name} --replace` to roll back all shards \
+                "; run `psctl checkpoint restore {} {name} --replace` to roll back all shards \
                  to the latest checkpoint, or use {} to start over",
+                downpour_platform::shell_word(uri),
                 Setting::Fresh
             );
             refused("join the job", &refusal, &fix)

@@ -109,7 +109,8 @@ pub(super) async fn find(
     let found = found.map_err(|error| match error {
         downpour_checkpoint::Error::Store { .. } => error.into(),
         _ => anyhow!(
-            "{error}; run `psctl checkpoint list {location}` to see the available checkpoints"
+            "{error}; run `psctl checkpoint list {}` to see the available checkpoints",
+            downpour_platform::shell_word(location)
         ),
     })?;
     for (name, problem) in &found.damaged {

@@ -319,12 +319,13 @@ fn idle(
                 vec![name.clone(), address.clone(), http.clone(), pid, log.display().to_string()]
             });
             output::line(&output::table(&["NAME", "ADDRESS", "HTTP", ">PID", "LOG"], rows))?;
-            let tls = addresses.tls_dir.map(|dir| format!(" DOWNPOUR_TLS_DIR={}", dir.display()));
+            let tls = addresses.tls_dir.map(|dir| downpour_platform::shell_word(dir.display()));
+            let tls = tls.map(|dir| format!(" DOWNPOUR_TLS_DIR={dir}"));
             let tls = tls.unwrap_or_default();
             output::line(&format!(
                 "\nexport DOWNPOUR_COORDINATORS={} DOWNPOUR_LOCAL={}{tls}",
                 cluster.coordinator_addresses(),
-                cluster.dir().display()
+                downpour_platform::shell_word(cluster.dir().display())
             ))?;
         }
     }

@@ -75,6 +75,9 @@ pub(super) struct Common {
     /// Replace the output file if it exists
     #[arg(long)]
     force: bool,
+    /// In a CSV or TSV file, put no apostrophe before text that a spreadsheet would compute
+    #[arg(long)]
+    raw_text: bool,
     /// Number of threads that compute scores [default: one per core]
     #[arg(long)]
     threads: Option<NonZeroUsize>,
@@ -95,7 +98,7 @@ pub(super) struct Common {
 
 impl Common {
     pub(super) fn destination(&self) -> anyhow::Result<sink::Destination> {
-        sink::Destination::new(&self.to, self.force)
+        sink::Destination::new(&self.to, self.force, self.raw_text)
     }
 
     pub(super) fn threads(&self) -> NonZeroUsize {

@@ -45,8 +45,9 @@ Examples:
 The nodes use mutual TLS. They derive their certificates from the run's name and a secret, which \
 comes from --secret-file, DOWNPOUR_SECRET, or ~/.config/downpour/secret in a shared home directory.
 
-Exit status: 0 if all workers have finished, the status of the first worker that fails, 143 after \
-a signal, 75 after the loss of the coordinators, 2 for a usage error and otherwise 1.")]
+Exit status: 0 if all workers have finished, the status of the first worker that fails (1 in place \
+of 255), 143 after a signal, \
+ 75 after the loss of the coordinators, 2 for a usage error and otherwise 1.")]
 pub(crate) struct Args {
     /// Number of workers on each node
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -224,7 +225,9 @@ impl Node<'_> {
                 ..Outcome::stopped()
             },
             Some(Error::ProgramFailed { status, .. }) => {
-                Outcome { status: status.code().unwrap_or(1) as u8, message, saves: false }
+                // containerd reports 255 for a node that has rebooted, after which a Job goes on.
+                let status = status.code().filter(|&code| code != 255).unwrap_or(1);
+                Outcome { status: status as u8, message, saves: false }
             }
             _ => Outcome::failed(message),
         });
@@ -272,7 +275,7 @@ impl Node<'_> {
             print_status!(
                 "to use psctl on this node: export DOWNPOUR_COORDINATORS={coordinators} \
                  DOWNPOUR_TLS_DIR={}",
-                tls_dir.display()
+                downpour_platform::shell_word(tls_dir.display())
             );
             let (_, finished) = display::during(&coordinators, format, &Vec::new, work)??;
             rendezvous.finish(finished);

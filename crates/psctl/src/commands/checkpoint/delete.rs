@@ -58,7 +58,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
                 Err(Error::Missing(_)) => bail!(
                     "checkpoint \"{name}\" not found; run `psctl checkpoint list {}` to see \
                      what exists",
-                    args.from
+                    downpour_platform::shell_word(&args.from)
                 ),
                 deleted => deleted?,
             }

@@ -63,7 +63,7 @@ pub(crate) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
     if rows.is_empty()
         && let Some(job) = &args.job
     {
-        let from = args.from;
+        let from = downpour_platform::shell_word(args.from);
         bail!(
             "no checkpoints found for job {job:?}; run `psctl checkpoint list {from}` to see all \
              jobs"

@@ -35,6 +35,7 @@ pub(crate) struct Destination {
     /// `None` for Parquet.
     delimiter: Option<char>,
     replace: bool,
+    keeps_formulas: bool,
 }
 
 enum Place {
@@ -43,7 +44,7 @@ enum Place {
 }
 
 impl Destination {
-    pub(super) fn new(to: &str, replace: bool) -> anyhow::Result<Self> {
+    pub(super) fn new(to: &str, replace: bool, keeps_formulas: bool) -> anyhow::Result<Self> {
         let usage = |problem: &str| Exit::Usage(format!("--to {to}: {problem}"));
         let delimiter =
             match to.rsplit_once('.').map(|parts| parts.1.to_ascii_lowercase()).as_deref() {
@@ -75,7 +76,7 @@ impl Destination {
         if exists && !replace {
             bail!(usage("the file already exists; pass --force to replace it"));
         }
-        Ok(Self { name: to.into(), place, delimiter, replace })
+        Ok(Self { name: to.into(), place, delimiter, replace, keeps_formulas })
     }
 
     /// Fails if the output would replace one of the input files.
@@ -156,7 +157,14 @@ pub(crate) struct Sink {
 
 enum Writer {
     Parquet(Box<ArrowWriter<File>>),
-    Text(BufWriter<File>, char),
+    Text(Text),
+}
+
+struct Text {
+    file: BufWriter<File>,
+    delimiter: char,
+    /// The number of cells that have got an apostrophe, unless all are written as they are.
+    escaped: Option<u64>,
 }
 
 impl Sink {
@@ -174,10 +182,11 @@ impl Sink {
                 let writer = ArrowWriter::try_new_with_options(file, schema.clone(), options)?;
                 return Ok(Writer::Parquet(writer.into()));
             };
-            let mut file = BufWriter::new(file);
+            let escaped = (!destination.keeps_formulas).then_some(0);
+            let mut text = Text { file: BufWriter::new(file), delimiter, escaped };
             let names = schema.fields().iter().map(|field| Ok(field.name().clone()));
-            write_line(&mut file, delimiter, names)?;
-            anyhow::Ok(Writer::Text(file, delimiter))
+            text.write_line(names)?;
+            anyhow::Ok(Writer::Text(text))
         };
         let writer = start().with_context(|| destination.failed())?;
         Ok(Self { destination, schema, writer, split: None })
@@ -207,6 +216,12 @@ impl Sink {
 
     /// Completes the file and gives it its name.
     pub(crate) fn publish(self) -> anyhow::Result<()> {
+        if let Writer::Text(Text { escaped: Some(count @ 1..), .. }) = self.writer {
+            print_status!(
+                "warning: {count} cells begin with an apostrophe, because a spreadsheet would \
+                 compute them as formulas; to write them unchanged, pass --raw-text"
+            );
+        }
         let published = self.writer.finish().and_then(|file| self.destination.publish(file));
         published.with_context(|| self.destination.failed())
     }
@@ -221,7 +236,7 @@ impl Writer {
                     writer.flush()?;
                 }
             }
-            Self::Text(file, delimiter) => {
+            Self::Text(text) => {
                 let options = FormatOptions::new().with_display_error(false);
                 let columns =
                     batch.columns().iter().map(|column| ArrayFormatter::try_new(column, &options));
@@ -229,7 +244,7 @@ impl Writer {
                 for row in 0..batch.num_rows() {
                     let fields =
                         columns.iter().map(|column| Ok(column.value(row).try_to_string()?));
-                    write_line(file, *delimiter, fields)?;
+                    text.write_line(fields)?;
                 }
             }
         }
@@ -239,28 +254,38 @@ impl Writer {
     fn finish(self) -> anyhow::Result<File> {
         Ok(match self {
             Self::Parquet(writer) => writer.into_inner()?,
-            Self::Text(file, _) => file.into_inner()?,
+            Self::Text(text) => text.file.into_inner()?,
         })
     }
 }
 
-/// Writes one record, with quotes as in RFC 4180.
-fn write_line(
-    file: &mut BufWriter<File>,
-    delimiter: char,
-    fields: impl Iterator<Item = anyhow::Result<String>>,
-) -> anyhow::Result<()> {
-    for (index, field) in fields.enumerate() {
-        let field = field?;
-        if index > 0 {
-            write!(file, "{delimiter}")?;
+impl Text {
+    /// Writes one record, with quotes as in RFC 4180.
+    fn write_line(
+        &mut self,
+        fields: impl Iterator<Item = anyhow::Result<String>>,
+    ) -> anyhow::Result<()> {
+        let Self { file, delimiter, escaped } = self;
+        for (index, field) in fields.enumerate() {
+            let mut field = field?;
+            if index > 0 {
+                write!(file, "{delimiter}")?;
+            }
+            if let Some(count) = escaped.as_mut().filter(|_| is_formula(&field)) {
+                *count += 1;
+                field.insert(0, '\'');
+            }
+            match field.contains([*delimiter, '"', '\n', '\r']) {
+                true => write!(file, "\"{}\"", field.replace('"', "\"\""))?,
+                false => file.write_all(field.as_bytes())?,
+            }
         }
-        match field.contains([delimiter, '"', '\n', '\r']) {
-            true => write!(file, "\"{}\"", field.replace('"', "\"\""))?,
-            false => file.write_all(field.as_bytes())?,
-        }
+        Ok(file.write_all(b"\n")?)
     }
-    Ok(file.write_all(b"\n")?)
+}
+
+fn is_formula(cell: &str) -> bool {
+    cell.starts_with(['=', '+', '-', '@', '\t', '\r']) && cell.parse::<f64>().is_err()
 }
 
 /// Converts `schema`, and marks its UUID columns for readers that ignore Arrow's metadata.
