@@ -51,6 +51,10 @@ RUN useradd --uid 65532 --no-create-home --home-dir /tmp downpour
 
 # Workers that run a Python script.
 FROM programs AS python
+# `compile=True` builds its kernels and their launchers at run time.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends g++ \
+    && rm -rf /var/lib/apt/lists/*
 # The arguments of `pip install`. PyTorch's default wheel needs several gigabytes of CUDA libraries.
 ARG TORCH="torch --index-url https://download.pytorch.org/whl/cpu"
 RUN pip install --no-cache-dir $TORCH
@@ -59,6 +63,8 @@ WORKDIR /app
 COPY data/datasets/ data/datasets/
 COPY python/examples/ python/examples/
 ENV PYTHONUNBUFFERED=1
+# GKE mounts NVIDIA's driver here, and does not tell the loader.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64
 # A numeric user ID lets Kubernetes verify runAsNonRoot.
 USER 65532:65532
 
@@ -85,6 +91,8 @@ RUN python3 -c "import ctypes, importlib.util; \
 ctypes.CDLL(package + '/lib/libtorch_cuda.so')"
 # NVIDIA's container runtime then mounts the driver for the GPUs that the container is given.
 ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility
+# GKE mounts it in the second folder, and does not tell the loader.
+ENV LD_LIBRARY_PATH=/usr/local/lib/downpour:/usr/local/nvidia/lib64
 USER 65532:65532
 
 # Coordinators, parameter servers, model servers and psctl. This is the default target.

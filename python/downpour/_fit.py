@@ -425,7 +425,11 @@ class SchemaLoss:
         if self._kinds[index] == "logits":
             losses = F.binary_cross_entropy_with_logits(results, positive / total, reduction="none")
         else:
-            losses = F.binary_cross_entropy(results, positive / total, reduction="none")
+            # PyTorch's loss refuses NaN, on a GPU by an assertion that ends the use of the device.
+            is_finite = results.isfinite()
+            valid = results.where(is_finite, 0.5)
+            losses = F.binary_cross_entropy(valid, positive / total, reduction="none")
+            losses = losses + results * torch.where(is_finite, 0.0, torch.nan)
         return factor * total * losses
 
 

@@ -85,6 +85,12 @@ fn own_gpu(gpus: NonZeroU32) -> PyResult<(u32, Option<String>)> {
     Ok((rank.gpu(gpus), rank.gpu_warning(gpus)))
 }
 
+/// See [`downpour_local::is_gpu_assigned`].
+#[pyfunction]
+fn is_gpu_assigned() -> bool {
+    downpour_local::is_gpu_assigned()
+}
+
 fn invalid_variable(error: impl ToString) -> PyErr {
     PyValueError::new_err(error.to_string())
 }
@@ -135,6 +141,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<push::DeferredPush>()?;
     module.add_function(wrap_pyfunction!(local_rank, module)?)?;
     module.add_function(wrap_pyfunction!(own_gpu, module)?)?;
+    module.add_function(wrap_pyfunction!(is_gpu_assigned, module)?)?;
     module.add_function(wrap_pyfunction!(rank, module)?)?;
     module.add_function(wrap_pyfunction!(run_program, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;

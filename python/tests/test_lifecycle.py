@@ -123,6 +123,27 @@ def test_a_warm_start_takes_the_seed_and_the_frozen_state(cluster, job, tmp_path
         assert "`model/mlp.0.bias` was frozen in the source" in caplog.text
 
 
+def test_a_probability_that_is_not_a_number_skips_its_step(job):
+    class Failing(torch.nn.Module):
+        passes = 0
+
+        def __init__(self):
+            super().__init__()
+            self.item = downpour.nn.Embedding("item", 1)
+
+        def forward(self, batch):
+            self.passes += 1
+            return (self.item(batch["item"])[:, 0] * (np.nan if self.passes == 3 else 1)).sigmoid()
+
+    job.optimizer(model := Failing(), on_nonfinite="skip")
+    schema = {"dim": 1, "key": [{"column": "item"}], "label": [{"column": "click"}]}
+    data = {"item": np.arange(160) % 4, "click": np.arange(160) % 2}
+    history = job.fit(model, data, schema, batch_size=32, outputs="probabilities")
+    assert (
+        history["train"][0]["samples"] == 128 and np.isfinite(job.table("item").to_numpy()[1]).all()
+    )
+
+
 def test_probabilities_are_evaluated_like_their_logits(job, tmp_path, caplog):
     model = Net()
     job.optimizer(model)

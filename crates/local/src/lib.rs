@@ -67,7 +67,7 @@ use ports::Port;
 pub use ports::free_port;
 use process::Program;
 pub use process::{Interrupt, Process};
-pub use rank::{LocalRank, Rank};
+pub use rank::{LocalRank, Rank, is_gpu_assigned};
 pub use run_record::RunRecord;
 pub use secret::Secret;
 pub use share::Share;

@@ -130,3 +130,46 @@ fn number(name: &str) -> Result<Option<u32>> {
 fn first_number(names: impl IntoIterator<Item = &'static str>) -> Result<Option<u32>> {
     names.into_iter().find_map(|name| number(name).transpose()).transpose()
 }
+
+/// Returns true if a scheduler or the user has given this process one of the machine's GPUs.
+#[must_use]
+pub fn is_gpu_assigned() -> bool {
+    let is_gpu = |name: &str| name.strip_prefix("nvidia").is_some_and(|n| n.parse::<u32>().is_ok());
+    let mut devices = std::fs::read_dir("/dev").into_iter().flatten().flatten();
+    devices.any(|device| device.file_name().to_str().is_some_and(is_gpu))
+        && assigns_gpu(|name| std::env::var(name).ok())
+}
+
+fn assigns_gpu(variable: impl Fn(&str) -> Option<String>) -> bool {
+    match variable("CUDA_VISIBLE_DEVICES") {
+        Some(list) => {
+            list.starts_with(|first: char| first.is_ascii_digit() || "GM".contains(first))
+        }
+        // A pod has only the devices that it has asked for.
+        None => variable("KUBERNETES_SERVICE_HOST").is_some(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gpu_is_assigned_by_a_list_or_to_a_pod() {
+        for (list, is_pod, expected) in [
+            (None, false, false),
+            (None, true, true),
+            (Some("1,2"), false, true),
+            (Some("GPU-8932f937"), false, true),
+            (Some(""), true, false),
+            (Some("-1"), true, false),
+            (Some("NoDevFiles"), false, false),
+        ] {
+            let variable = |name: &str| match name {
+                "CUDA_VISIBLE_DEVICES" => list.map(String::from),
+                _ => is_pod.then(String::new),
+            };
+            assert_eq!(assigns_gpu(variable), expected, "{list:?}");
+        }
+    }
+}

@@ -42,7 +42,8 @@ spec:
   parallelism: 3
   # Two pods with one index must never run at the same time.
   podReplacementPolicy: Failed
-  # Only killed pods (137) count, and those that restart after the loss of two coordinators (75).
+  # Only killed pods (137) count, those of a node that has rebooted (255), and those that restart
+  # after the loss of two coordinators (75).
   backoffLimit: 10
   podFailurePolicy:
     rules:
@@ -62,7 +63,7 @@ spec:
         onExitCodes:
           containerName: run
           operator: NotIn
-          values: [75, 137]
+          values: [75, 137, 255]
   template:
     metadata:
       labels:

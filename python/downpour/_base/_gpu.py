@@ -37,7 +37,7 @@ def warning(device: torch.device) -> str | None:
 def resolve(device: torch.device | str | int) -> torch.device:
     """Returns the device that an argument stands for, with its index. It must exist."""
     if device == "auto":
-        device = "cuda" if torch.cuda.is_available() else "cpu"
+        device = "cuda" if torch.cuda.is_available() or _native.is_gpu_assigned() else "cpu"
     parsed = _device.parse(device)
     if parsed.type == "cuda":
         _require_gpu(parsed)
@@ -56,4 +56,6 @@ def _require_gpu(device: torch.device) -> None:
         )
     else:
         return
+    if _native.is_gpu_assigned():
+        raise UsageError(f'this process has been given a GPU, but {cause}, or pass device="cpu"')
     raise UsageError(f'device is {device}, but {cause}, or pass "auto" to fall back to the CPU')

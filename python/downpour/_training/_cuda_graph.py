@@ -37,11 +37,11 @@ def obstacle(graph: GraphModule, device: torch.device) -> str | None:
 
 @contextmanager
 def _capturing(
-    graph: torch.cuda.CUDAGraph, sibling: torch.cuda.CUDAGraph | None, device: torch.device
+    graph: torch.cuda.CUDAGraph, sibling: torch.cuda.CUDAGraph | None, side: torch.cuda.Stream
 ) -> Iterator[None]:
     pool = None if sibling is None else sibling.pool()
+    device = side.device
     current = torch.cuda.current_stream(device)
-    side = torch.cuda.Stream(device)
     # Other threads of the program may use the device meanwhile.
     capture = torch.cuda.graph(graph, pool, side, capture_error_mode="thread_local")
     try:
@@ -94,7 +94,9 @@ class Capture:
             leaves[index].requires_grad_()
         versions = list(map(_torch_private.version, leaves))
         self.graph = torch.cuda.CUDAGraph()
-        with _capturing(self.graph, None if sibling is None else sibling.graph, device):
+        #: The allocator reuses the memory of a pool only on the stream that has freed it.
+        self.stream: torch.cuda.Stream = sibling.stream if sibling else torch.cuda.Stream(device)
+        with _capturing(self.graph, None if sibling is None else sibling.graph, self.stream):
             # The model may change the result of a lookup in place, but not a leaf.
             pairs = zip(leaves, inputs, strict=True)
             outputs = traced(*(leaf if own.is_leaf else leaf.clone() for leaf, own in pairs))

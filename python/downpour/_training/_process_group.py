@@ -93,6 +93,30 @@ class Meeting:
                 )
 
 
+def _patient_group() -> "ProcessGroup":
+    """Returns the gloo group of the default group. All ranks must make the first call together."""
+    world = cast("ProcessGroup", dist.group.WORLD)
+    if world not in _groups:
+        try:
+            # The default timeout applies to a rank that never comes here.
+            group = cast("ProcessGroup", dist.new_group(backend="gloo"))
+        except RuntimeError as error:
+            if "connect" not in str(error).lower():
+                raise
+            raise UsageError(
+                f"the ranks cannot connect through gloo ({error}); set GLOO_SOCKET_IFNAME to the "
+                "network interface over which their machines reach each other"
+            ) from error
+        group.set_timeout(_TIMEOUT)
+        _groups[world] = group
+    return _groups[world]
+
+
+def barrier() -> None:
+    """Waits for all ranks. NCCL would abort one that waits for more than ten minutes."""
+    dist.barrier(group=_patient_group())
+
+
 class Ranks:
     """The processes of the default group. All of them must create this object together."""
 
@@ -100,11 +124,7 @@ class Ranks:
         self.rank = dist.get_rank()
         self.size = dist.get_world_size()
         self._world = cast("ProcessGroup", dist.group.WORLD)
-        if self._world not in _groups:
-            # The default timeout applies to a rank that never comes here.
-            _groups[self._world] = group = cast("ProcessGroup", dist.new_group(backend="gloo"))
-            group.set_timeout(_TIMEOUT)
-        self._group = _groups[self._world]
+        self._group = _patient_group()
 
     @contextmanager
     def _communicating(self) -> Iterator["ProcessGroup"]:

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from downpour._base import _check, _environment
+from downpour._training import _process_group
 from downpour._training._loader import Loader
 from downpour._training._model import AttachedModel
 from downpour._training._optimizer import Optimizer
@@ -72,6 +73,9 @@ class TrainerSupport:
             )
         if world_size > 1:
             self._session.enter_lockstep()
+            if dist.is_initialized():
+                # The first wait connects the ranks, which must not be far apart then.
+                _process_group.barrier()
 
     def is_on_servers(self, model: torch.nn.Module) -> bool:
         """Returns whether the servers train a module, which `DistributedDataParallel` must not."""
@@ -166,18 +170,18 @@ class TrainerSupport:
             # This lets the others finish steps that would wait for this worker.
             self._session.native.leave_rounds()
             model.step.refresh(keep_buffers=model.step.has_gradients)
-            dist.barrier()
+            _process_group.barrier()
             if self._session.has_fixed_rounds():
                 _merge_buffers(model)
             self._session.native.rejoin_rounds()
             model.step.refresh(keep_buffers=model.step.has_gradients)
             # No worker may start the next round before all are expected in it.
-            dist.barrier()
+            _process_group.barrier()
 
     def barrier(self) -> None:
         """Waits for all processes, so that none trains while another still validates or saves."""
         if self.is_distributed:
-            dist.barrier()
+            _process_group.barrier()
 
     @contextmanager
     def saving_to(self, folder: _check.Path) -> Iterator[None]:
@@ -241,11 +245,11 @@ def _merge_buffers(model: AttachedModel) -> None:
     if not (model.mirror.buffers or model.mirror.merged_buffers):
         return
     model.mirror.store_assignments()
-    dist.barrier()
+    _process_group.barrier()
     for rank in reversed(range(dist.get_world_size())):
         if rank == model.session.index:
             model.step.store_buffers()
-        dist.barrier()
+        _process_group.barrier()
 
 
 class _Folder:

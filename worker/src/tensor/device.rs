@@ -53,7 +53,7 @@ impl Choice {
     /// because LibTorch checks for CUDA only once.
     ///
     /// # Errors
-    /// Fails if a GPU was requested explicitly and CUDA cannot be loaded or the GPU does not exist.
+    /// Fails if a GPU was requested or assigned, and CUDA cannot be loaded or the GPU does not exist.
     pub fn device(self) -> Result<Device> {
         match self {
             Choice::Cpu => Ok(Device::Cpu),
@@ -61,6 +61,7 @@ impl Choice {
             Choice::OwnGpu => own_gpu(count_gpus()?),
             Choice::Auto => match count_gpus() {
                 Ok(gpus) => own_gpu(gpus),
+                Err(error) if downpour_local::is_gpu_assigned() => Err(error),
                 Err(error) => {
                     tracing::info!("using the CPU: {error}");
                     Ok(Device::Cpu)
