@@ -68,6 +68,7 @@ nav:
   - Training:
       - Train a PyTorch model: guides/python-sdk.md
       - Ready models: guides/models.md
+      - New users and items: guides/cold-start.md
       - Learn to rank: guides/learning-to-rank.md
       - See the results: guides/results.md
       - Early stopping: guides/early-stopping.md

@@ -15,6 +15,9 @@ Their peers train on the same events. `SASRec-128x16` has batches of 128 and 16 
 In `overlap`, one worker trains on the CUDA stub of the tests, where each step misses the one before
 it, as on a busy GPU. The part `serial` is the same with a pipeline depth of 1.
 
+In `new-ids`, most test rows have an item that was never trained. The parts `stages` and
+`cold-start` follow their guides, from a log to the lists of a `Recommender`.
+
 In `compression`, each seed trains with and without compression. The figures are the mean without
 it, the mean change with it, and the standard error of that change.
 
@@ -23,7 +26,10 @@ over five seeds. The missed step of `overlap` costs at most 0.002 of AUC. With 3
 Income, the calibration of DeepFM's checkpoints stays between 0.87 and 1.13. TwoTower has 97% of the
 recall of EASE on pairs. Both retrievers match popularity on the timed log, and have 1.2 times its
 recall on the drifting one. SASRec has a recall@10 of 0.18 on sequences, and on a quarter of the
-users 90% of that of the better run with given epochs and batches.
+users 90% of that of the better run with given epochs and batches. With new items, each ranker has a
+calibration from 0.8 to 1.25, and at most 1.02 times LightGBM's log loss. Two stages have 1.1 times
+the retriever's recall on the crossed log, and 97% on MovieLens. New items have half of the recall
+of known ones.
 """
 
 import fnmatch
@@ -42,6 +48,7 @@ import baselines
 import common
 import numpy as np
 import pandas as pd
+import pipelines
 import tasks
 import torch
 import torch.nn.functional as F
@@ -59,6 +66,8 @@ MODELS = {
     "DeepFM-Muon": downpour.models.DeepFM,
     "DCNv2": downpour.models.DCNv2,
     "DLRM": downpour.models.DLRM,
+    "MMoE": downpour.models.MMoE,
+    "DIN": downpour.models.DIN,
     "MLP": partial(downpour.models.DCNv2, cross_layers=0, stacked=True, batch_norm=False),
     "TwoTower": partial(downpour.models.TwoTower, item="item"),
     "SASRec": downpour.models.SASRec,
@@ -106,6 +115,10 @@ def cases():
     for task, model in itertools.product(["pairs", "generated-pairs"], ["TwoTower", "implicit"]):
         yield Case("defaults", task, model, 3)
     yield Case("defaults", "sequences", "SASRec", 4)
+    for model in ("DeepFM", "DCNv2", "DLRM", "MMoE", "DIN", "LightGBM"):
+        yield Case("new-ids", "new-items", model, 2)
+    yield from (Case("stages", task, "DCNv2") for task in ("crossed", "timed"))
+    yield Case("cold-start", "content", "TwoTower")
     for task, *models in (
         ("validated-pairs", "TwoTower", "EASE"),
         ("sparse-pairs", "TwoTower", "EASE"),
@@ -211,7 +224,7 @@ def score_lightgbm(case, schema, directory):
         torch.cat([batch.labels for batch in downpour.Dataset(path, schema)]) for path in paths
     )
     frame = pd.concat(map(pd.read_parquet, paths))
-    keys = [feature.name for feature in schema.features if feature.name in frame]
+    keys = [own.name for own in schema.features if own.name in frame and not own.max_len]
     frame = frame[[*keys, *schema.numbers]].astype(dict.fromkeys(keys, "category"))
     data = lightgbm.Dataset(frame[: len(train_labels)], train_labels.numpy())
     options = {"objective": "binary", "seed": case.seed, "verbosity": -1, "num_threads": 1}
@@ -253,6 +266,10 @@ def score_compression(case, schema, directory):
     return {metric: off[metric], "change": on[metric] - off[metric]}
 
 
+def score_pipeline(case, schema, directory):
+    return pipelines.PARTS[case.part](case.task, case.seed, directory)
+
+
 def measure(case, seeds, schema, directory):
     """Returns the mean scores over the seeds."""
     peers = {"LightGBM": score_lightgbm, "implicit": score_implicit}
@@ -260,6 +277,8 @@ def measure(case, seeds, schema, directory):
     score = peers.get(
         case.model, score_compression if case.part == "compression" else score_downpour
     )
+    if case.part in pipelines.PARTS:
+        score = score_pipeline
     is_seeded = case.task in tasks.SEEDED_TASKS
     is_deterministic = case.model in baselines.MODELS and not is_seeded
     runs = []
@@ -288,7 +307,8 @@ def main():
     selected = (case for case in cases() if case.name in chosen)
     for task, group in itertools.groupby(selected, lambda case: case.task):
         with common.sandbox() as directory:
-            schema = tasks.write(task, directory)
+            is_written = task in tasks.TASKS or task in tasks.SEEDED_TASKS
+            schema = tasks.write(task, directory) if is_written else None
             for case in group:
                 report[case.name] = measure(case, args.seeds, schema, directory)
     common.print_report(report, args.output)

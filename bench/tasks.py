@@ -88,6 +88,32 @@ def generated_clicks():
     return Task(click_schema(frame, 10), frame[50_000:], frame[:50_000])
 
 
+def new_items(seed):
+    """5% of 100,000 impressions are clicks. Nine tenths of the test rows have a new item."""
+    random = np.random.default_rng(seed)
+    user_count, item_count = 3000, 2000
+    tastes = random.normal(0, 0.6, user_count)
+    appeal = random.normal(0, 0.8, 2 * item_count)
+    topics = random.integers(12, size=2 * item_count)
+    of_topic, of_device = random.normal(0, 0.5, 12), random.normal(0, 0.3, 4)
+    shares = np.arange(1, user_count + 1) ** -0.7
+
+    def impressions(rows, new_share):
+        users = random.choice(user_count, rows, p=shares / shares.sum())
+        items = random.integers(item_count, size=rows)
+        items += item_count * (random.random(rows) < new_share)
+        devices = random.integers(4, size=rows)
+        logits = tastes[users] + appeal[items] + of_topic[topics[items]] + of_device[devices]
+        frame = pd.DataFrame({"user": users, "item": items, "topic": topics[items]})
+        history = random.integers(item_count, size=(rows, 3)).tolist()
+        clicks = logits + random.logistic(size=rows) > 3.5
+        return frame.assign(device=devices, history=history, click=clicks * 1)
+
+    keys = [{"columns": ["user", "item", "topic", "device"]}, HISTORY | {"max_len": 3}]
+    schema = {"dim": 16, "key": keys, "label": [{"column": "click"}]}
+    return Task(schema, impressions(100_000, 0), impressions(40_000, 0.9))
+
+
 def bundled(name):
     frames = (pd.read_parquet(DATASETS / name / f"{part}.parquet") for part in ("train", "test"))
     return Task(DATASETS / f"{name}.toml", *frames)
@@ -207,7 +233,7 @@ TASKS = {
     "drifting-sequences": lambda: split_by_time(drifting_log(), "sequences"),
 }
 #: The tasks whose data depends on the seed.
-SEEDED_TASKS = {"quarter-sequences": quarter_sequences}
+SEEDED_TASKS = {"quarter-sequences": quarter_sequences, "new-items": new_items}
 
 
 def write(name, directory, seed=0):

@@ -237,7 +237,7 @@ class Cluster:
             warm_start_variables: Patterns of the variables to take. Tables have their own names,
                 and dense weights are `model/` and their name in the state dict. Default: all.
             warm_start_overlap: Whether to also take tables and layers of another size, by copying
-                the part that both have.
+                the part that both have. A ready model takes those whose inputs have changed anyway.
             consistency: See `Job.consistency`. Default: unchanged.
             compression: Whether this worker's training steps pull and push with 8 and 4 bits per
                 value (docs/guides/network.md). "auto" compresses unless the cluster is on this

@@ -1,13 +1,14 @@
 """Measures how much an export relies on each column (docs/reference/evaluation.md#importance)."""
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypedDict
+from typing import TypedDict
 
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
 from downpour import _native
+from downpour._labeled_rows import Targets, read_targets, takeable
 from downpour.data import _frames
 from downpour.data._schema import RANKING_OBJECTIVES, Schema
 from downpour.errors import DataError, ModelError, UsageError
@@ -23,9 +24,6 @@ _METRICS = {
     **dict.fromkeys(RANKING_OBJECTIVES, ("ndcg@10",)),
 }
 _LOSSES = ("logloss", "rmse")
-#: An added column, which tells the rows that the schema's `where` has kept.
-_ROW = "downpour_row"
-_READ_ROWS = 1 << 16
 #: A 32-bit probability that is closer to 1 than this is rounded to 1.
 _PROBABILITY_GAP = float(np.finfo(np.float32).eps) / 4
 
@@ -48,18 +46,6 @@ class ImportanceReport(TypedDict):
     baseline: float
     rows: int
     features: list[ColumnImportance]
-
-
-class _Targets(NamedTuple):
-    """The rows of a frame that count, and what a metric needs of them."""
-
-    rows: _Integers
-    labels: _Floats
-    weights: _Floats
-    groups: _Integers
-
-    def list_starts(self) -> _Integers:
-        return np.flatnonzero(np.append(True, self.groups[1:] != self.groups[:-1]))
 
 
 class Importance:
@@ -93,7 +79,7 @@ class Importance:
     def measure(self, frame: object, repeats: int, seed: int) -> ImportanceReport:
         present = _frames.column_names(frame, "frame")
         inputs = self._model.columns_for([self._output])
-        table = _table(frame, _frames.spellings(inputs, self._aliases, present))
+        table = takeable(frame, _frames.spellings(inputs, self._aliases, present))
         targets = self._targets(frame, len(table))
         table = table.take(targets.rows)
         predictions = self._predict(table)
@@ -124,7 +110,7 @@ class Importance:
         )
 
     def _units(
-        self, table: pa.Table, columns: Sequence[str], targets: _Targets, predictions: _Floats
+        self, table: pa.Table, columns: Sequence[str], targets: Targets, predictions: _Floats
     ) -> tuple[_Integers, _Integers]:
         """Returns the first row of each unit that a shuffle moves, and the unit of each row."""
         rows = np.arange(len(table))
@@ -138,40 +124,12 @@ class Importance:
                 return starts, list_of_row
         return rows, rows
 
-    def _label_schema(self) -> Schema:
-        """Returns a schema that reads only the label, as training does, and the row's number."""
-        whole = self._schema.to_dict()
-        kept = ["missing", "where", "weight"]
-        if self._objective in RANKING_OBJECTIVES:
-            kept.append("group")
-        spec = {name: whole[name] for name in kept if name in whole}
-        label = whole["label"][self._schema.labels.index(self.label)]
-        spec["label"] = [label | {"optional": True}]
-        spec["key"] = [{"column": _ROW, "raw": True, "dim": 1}]
-        used = Schema(spec).native.columns()
-        sections = [section for section in whole.get("column", ()) if section["name"] in used]
-        return Schema(spec | {"column": [*sections, {"name": _ROW, "missing": []}]})
-
-    def _targets(self, frame: object, count: int) -> _Targets:
-        schema = self._label_schema()
-        present = _frames.column_names(frame, "frame")
-        names = [name for name in schema.native.columns() if name != _ROW]
-        weight = schema.spec.get("weight")
-        names = _frames.spellings(names, self._aliases, present)
-        if weight is not None and _frames.parent(weight, present) is None and weight in names:
-            names.remove(weight)
-        source = schema.open(_table(frame, names).append_column(_ROW, [np.arange(count)]))
-        paths = _native.Paths(source.paths, [])
-        reader = _native.Reader(paths, schema.native, (_READ_ROWS, None, 0), (0, 1), False)
-        parts = []
-        while batch := reader.next():
-            weights = batch.weights if batch.weights.size else np.ones(batch.size, np.float32)
-            groups = batch.groups if batch.groups.size else np.zeros(batch.size, np.int64)
-            counts = ~np.isnan(batch.labels) & (weights > 0)
-            parts.append([own[counts] for own in (batch.values, batch.labels, weights, groups)])
-        if not any(len(part[0]) for part in parts):
+    def _targets(self, frame: object, count: int) -> Targets:
+        with_lists = self._objective in RANKING_OBJECTIVES
+        targets = read_targets(self._schema, self._aliases, self.label, frame, count, with_lists)
+        if not len(targets.rows):
             raise DataError(f"frame: no row has the label {self.label!r} and a positive weight")
-        return _Targets(*map(np.concatenate, zip(*parts, strict=True)))
+        return targets
 
     def _linked(self, present: Sequence[str]) -> list[list[str]]:
         """Groups the columns whose values make sense only in the same row."""
@@ -205,7 +163,7 @@ class Importance:
             raise ModelError(f"the model's output {self.label!r} has a value that is not finite")
         return predictions
 
-    def _score(self, predictions: _Floats, targets: _Targets) -> float:
+    def _score(self, predictions: _Floats, targets: Targets) -> float:
         name = "log_loss" if self._metric == "logloss" else self._metric
         classes = len(self._schema.classes.get(self.label, ()))
         if predictions.size != len(targets.rows) * (classes or 1):
@@ -227,7 +185,7 @@ class Importance:
             raise DataError(f"frame: {self._metric} is undefined, because all labels are equal")
         return value
 
-    def _logits(self, predictions: _Floats, targets: _Targets) -> _Floats:
+    def _logits(self, predictions: _Floats, targets: Targets) -> _Floats:
         if predictions.min() < 0 or predictions.max() > 1:
             raise UsageError(
                 f"the model's output {self.label!r} is not a probability; export it without "
@@ -251,12 +209,3 @@ def _moved(table: pa.Table, columns: Sequence[str], sources: _Integers) -> pa.Ta
         index = table.column_names.index(name)
         table = table.set_column(index, table.field(name), table[name].take(sources))
     return table
-
-
-def _table(frame: object, names: Sequence[str]) -> pa.Table:
-    table = _frames.to_table(frame, names, "frame")
-    # pyarrow cannot select from string views.
-    views = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
-    return table.cast(
-        pa.schema(own.with_type(views.get(own.type, own.type)) for own in table.schema)
-    )

@@ -1,14 +1,18 @@
 """Scores frames with an exported model. This needs neither PyTorch nor a cluster."""
 
 import json
-import numbers
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple, TypedDict, TypeVar
 
 from downpour import _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
 from downpour._base import _check
+from downpour._evaluation._report import Report
 from downpour._importance import Importance, ImportanceReport
+from downpour._recommend import _evaluate, _samples
+from downpour._recommend._requests import Events, plain
+from downpour._recommend._samples import RankerSamples
 from downpour.data import _frames
 from downpour.data._source import Data, Source
 from downpour.errors import ModelError, UsageError
@@ -63,10 +67,11 @@ class DriftReport(TypedDict):
 
 
 class Item(TypedDict, total=False):
-    """A recommended item. It has `attributes` only if the request names some."""
+    """A recommended item. It has `outputs` and `attributes` only if the request names some."""
 
     id: int | str
     score: float | None
+    outputs: dict[str, float]
     attributes: dict[str, object]
 
 
@@ -254,7 +259,8 @@ class Recommender:
             None if ranker is None else _check.instance("ranker", ranker, Model, expected).native
         )
         source = Source("catalog", catalog)
-        self._ranker = ranker and ranker.job
+        self._ranker = None if ranker is None else ranker.job
+        self._models = [model.native, *([] if second is None else [second])]
         self.native = _native.Recommender(model.native, second, source.paths, id)
         self.unseen = dict(self.native.unseen())
 
@@ -267,7 +273,8 @@ class Recommender:
             user: A value or `None` for each of the models' columns that the catalog lacks.
             k: The number of items. Default: 10, or all `candidates`.
             **request: Other fields of the server's request: `filter`, `exclude`, `candidates`,
-                `similar_to`, `retrieve`, `output` and `attributes`.
+                `similar_to`, `retrieve`, `output` and `attributes`. To order by a weighted sum of
+                a ranker's outputs, pass `output={"click": 1, "buy": 3}`.
 
         Returns:
             The server's response: `items` with each one's `id` and `score`, the `unknown`
@@ -276,31 +283,93 @@ class Recommender:
         Raises:
             DataError: A field is invalid.
         """
-        fields = _plain(dict(user=user, k=k, ranker=self._ranker, **request))
+        fields = plain(dict(user=user, k=k, ranker=self._ranker, **request))
         response: Recommendations = json.loads(self.native.recommend(json.dumps(fields)))
         return response
 
+    def evaluate(
+        self,
+        data: Data,
+        k: int | Sequence[int] = 10,
+        *,
+        exclude: Data | None = None,
+        **request: object,
+    ) -> Report:
+        """Scores the lists that `recommend` returns, with the metrics of a retriever.
 
-def _plain(value: object) -> object:
-    """Converts a value to what JSON can hold, without changing its key."""
-    if isinstance(value, Mapping):
-        return {str(_plain(name)): _plain(item) for name, item in value.items()}
-    if isinstance(value, bytes):
-        return value.decode()
-    if isinstance(value, Iterable) and not isinstance(value, str):
-        # `tolist` would turn timestamps in nanoseconds into integers of another unit.
-        has_timestamps = getattr(getattr(value, "dtype", None), "kind", None) == "M"
-        if hasattr(value, "tolist") and not has_timestamps:
-            return _plain(value.tolist())
-        return list(map(_plain, value))
-    if _frames.is_missing(value):
-        return None
-    if isinstance(value, numbers.Integral) and not isinstance(value, bool):
-        return int(value)
-    if isinstance(value, numbers.Real) and not isinstance(value, bool):
-        # A 32-bit float counts as its shortest decimal, as in training.
-        return float(str(value))
-    return value if isinstance(value, bool) else _frames.to_text(value)
+        Each row of `data` is a request and the item that its user then chose. Rows of one user
+        with equal values are one request. All rows are held in memory.
+
+        Args:
+            data: Files or a frame with the catalog's column of IDs and the users' columns. If it
+                has the first label of `model`, only rows in which that is above 0 count.
+            k: The cutoffs of `recall@k`, `ndcg@k` and `hr@k`.
+            exclude: Data with the items that users have already seen, such as the training data.
+                Those and the items of a row's history are neither recommended nor counted.
+            **request: The fields `filter`, `retrieve` and `output`, as for `recommend`.
+
+        Returns:
+            The metrics of the final lists. With a ranker, `retriever` has those of `model` alone.
+            Unless there is a `filter`, `popularity` has those of the most popular items, if the
+            model or the catalog knows them. If either is better, the report has `warnings`.
+
+        Raises:
+            DataError: A column is absent, a value is invalid, or no row counts.
+        """
+        given = k if isinstance(k, Sequence) else [k]
+        cutoffs = [_check.integer("k", cutoff, 1) for cutoff in given]
+        if not cutoffs:
+            raise ValueError("k must have at least one cutoff")
+        for name in request.keys() - {"filter", "retrieve", "output"}:
+            raise TypeError(f"evaluate has no argument {name!r}")
+        events = Events(self.native, self._models, data, exclude)
+        fields = {name: plain(value) for name, value in request.items() if value is not None}
+        return _evaluate.evaluate(self.native, events, cutoffs, self._ranker, fields)
+
+    def write_samples(
+        self,
+        data: Data,
+        to: _check.Path,
+        *,
+        exclude: Data | None = None,
+        keep: Sequence[str] = (),
+        retrieve: int = 200,
+        negatives: int = 31,
+        seed: int = 0,
+    ) -> RankerSamples:
+        """Writes the samples from which a ranker learns to order the items that `model` retrieves.
+
+        An event whose item is retrieved becomes a list of that item and some of the others. Each
+        row has the user's columns, all of the catalog's, `retrieval_rank` (from 1),
+        `retrieval_score`, the `list`, and the label `chosen` (docs/guides/recommend.md).
+
+        Args:
+            data: Events, as for `evaluate`. `model` must not have trained on them, since it ranks
+                those better than any that it will meet.
+            to: A new local directory, which appears only when it is complete.
+            exclude: As for `evaluate`. Leave out what requests will leave out.
+            keep: Further columns of `data` for the ranker, which requests must then send.
+            retrieve: The number of retrieved items. Use that of the requests.
+            negatives: The most other items in a list. They are drawn uniformly.
+            seed: The seed of those draws.
+
+        Returns:
+            The files `train` and `validation`, a `schema` for a ranker, the number of `lists`, and
+            that of the events that the retriever has `missed`.
+
+        Raises:
+            DataError: A column is absent, a value is invalid, or too few events get a list.
+            UsageError: `to` exists.
+        """
+        directory = _check.location("to", to).directory()
+        if directory is None or os.path.lexists(directory):
+            raise UsageError(f"to must be a new local directory, got {os.fspath(to)!r}")
+        retrieve = _check.integer("retrieve", retrieve, 2)
+        negatives = _check.integer("negatives", negatives, 1)
+        keep = [keep] if isinstance(keep, str) else list(keep)
+        events = Events(self.native, self._models[:1], data, exclude, keep)
+        seed = _check.integer("seed", seed)
+        return _samples.write(events, Path(directory), keep, retrieve, negatives, seed)
 
 
 def load(path: str | os.PathLike[str]) -> Model:

@@ -161,10 +161,12 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(program::add_map_features, module)?)?;
     module.add_function(wrap_pyfunction!(program::loop_records, module)?)?;
     module.add_function(wrap_pyfunction!(program::set_loop_record, module)?)?;
+    module.add_function(wrap_pyfunction!(plain::read_stored, module)?)?;
     module.add_function(wrap_pyfunction!(migration::check_format, module)?)?;
     module.add_function(wrap_pyfunction!(migration::dense_layout, module)?)?;
     module.add_function(wrap_pyfunction!(migration::warm_start_layout, module)?)?;
-    module.add_function(wrap_pyfunction!(migration::lift_warm_start, module)?)?;
+    module.add_function(wrap_pyfunction!(migration::align_warm_start, module)?)?;
+    module.add_function(wrap_pyfunction!(migration::check_schema, module)?)?;
     module.add_function(wrap_pyfunction!(migration::relayout, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;
     module.add_function(wrap_pyfunction!(spec::option_defaults, module)?)?;

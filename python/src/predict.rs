@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arrow_array::ffi_stream::{FFI_ArrowArrayStream, RecordBatchStreamReader};
 use arrow_schema::ArrowError;
-use downpour_predict::recommend::{Catalog, Index, Request};
+use downpour_predict::recommend::{Catalog, Index, Item, Request};
 use downpour_predict::{ColumnKind, Error, Predictor, Tally};
 use pyo3::prelude::*;
 use pyo3::types::PyCapsule;
@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::arrays::{Array, array};
 use crate::error::exception;
+use crate::plain::PlainRows;
 use crate::spec::variant_name;
 use crate::wait::wait;
 
@@ -175,6 +176,44 @@ impl Recommender {
     /// Returns the share of unseen keys of each of the items' features.
     fn unseen(&self) -> Vec<(&str, f64)> {
         self.index.unseen().map(|keys| (keys.feature.as_str(), keys.share())).collect()
+    }
+
+    fn id_column(&self) -> &str {
+        self.index.catalog().id_column()
+    }
+
+    fn catalog(&self) -> PlainRows {
+        PlainRows::of(vec![self.index.catalog().items().clone()])
+    }
+
+    /// Returns the catalog's row of each ID, or -1.
+    fn find(&self, py: Python<'_>, ids: Vec<String>) -> PyResult<Vec<i64>> {
+        let found = py.detach(|| self.index.catalog().find("data", &ids));
+        let found = found.map_err(|error| to_exception(py, &error.into()))?;
+        Ok(found.into_iter().map(|row| row.map_or(-1, i64::from)).collect())
+    }
+
+    fn popular(&self) -> Option<Vec<u32>> {
+        self.index.popular().map(Vec::from)
+    }
+
+    /// Takes a JSON array of requests. Returns the catalog's rows and the scores for each.
+    fn search(&self, py: Python<'_>, requests: &str) -> PyResult<Vec<(Vec<u32>, Vec<f32>)>> {
+        let requests: Vec<serde_json::Value> = serde_json::from_str(requests)
+            .map_err(|error| exception(py, "DataError", format!("{error}")))?;
+        let responses = py.detach(|| {
+            let with_ranker = |request: Request| {
+                let ranker = self.ranker.as_ref().filter(|_| request.ranker.is_some());
+                (request, ranker)
+            };
+            let parsed = requests.into_iter().map(|json| Request::parse(json).map(with_ranker));
+            self.index.recommend(&parsed.collect::<Result<Vec<_>, _>>()?)
+        });
+        let responses = responses.map_err(|error| to_exception(py, &error))?;
+        let hits = |items: &[Item]| {
+            items.iter().map(|item| (item.position, item.score.unwrap_or(f32::NAN))).unzip()
+        };
+        Ok(responses.iter().map(|response| hits(&response.items)).collect())
     }
 
     /// Takes a request and returns its response, both as JSON.

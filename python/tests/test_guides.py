@@ -18,6 +18,7 @@ from downpour._evaluation import _retrieval
 #: A test of their own runs these pages, and checks their results.
 CHECKED = {
     "getting-started/first-model.md",
+    "guides/cold-start.md",
     "guides/end-to-end.md",
     "guides/from-pytorch.md",
     "guides/from-torchrec.md",

@@ -177,19 +177,21 @@ def test_workers_take_the_same_quantiles_from_sorted_data(cluster, job, tmp_path
     assert year_range(first) == (1990, 2024)
 
 
-def test_a_warm_start_in_another_unit_warns(cluster, job):
-    def warnings_of(job, schema):
-        job.fit(DLRM(schema, hidden=[4]), sales(100), batch_size=100, epochs=2)
+def test_a_warm_start_in_another_unit_warns_or_takes_new_statistics(cluster, job):
+    def warnings_of(job, schema, frame):
+        job.fit(DLRM(schema, hidden=[4]), frame, batch_size=100, epochs=2)
         return [warning for warning in job.warnings if "far outside the range" in warning]
 
-    assert not warnings_of(job, SCHEMA)
-    centered = SCHEMA | {"number": [{"column": "year", "mean": 2000}, {"column": "price"}]}
+    assert not warnings_of(job, SCHEMA, sales(100))
     with cluster.job(f"{job.name}-old", warm_start=f"job:{job.name}") as warm:
-        [warning] = warnings_of(warm, centered)
+        [warning] = warnings_of(warm, SCHEMA, sales(100, first_year=0))
     assert warning.startswith("number 'year'")
     options = {"warm_start": f"job:{job.name}", "warm_start_variables": ["!*.statistics"]}
     with cluster.job(f"{job.name}-new", **options) as warm:
-        assert not warnings_of(warm, centered)
+        assert not warnings_of(warm, SCHEMA, sales(100, first_year=0))
+    centered = SCHEMA | {"number": [{"column": "year", "mean": 2000}, {"column": "price"}]}
+    with cluster.job(f"{job.name}-declared", warm_start=f"job:{job.name}") as warm:
+        assert not warnings_of(warm, centered, sales(100))
 
 
 def test_later_runs_keep_the_quantiles_of_their_weights(cluster, job, tmp_path):
@@ -271,3 +273,48 @@ def test_a_warning_names_only_the_numbers_that_are_raw(job):
     for warnings in (job.warnings, job.evaluate(frame)["warnings"]):
         [warning] = [warning for warning in warnings if "too large" in warning]
         assert '"price"' in warning and '"year"' not in warning
+
+
+@pytest.mark.parametrize(("sentinel", "share"), [(-99999, 0.3), (99999, 0.9), (0, 0.05)])
+def test_a_frequent_sentinel_does_not_flatten_the_real_values(sentinel, share):
+    random = np.random.default_rng(0)
+    real = random.normal(2000, 10, 2000)
+    values = np.where(random.random(2000) < share, sentinel, real)
+    inputs = encoded(NumberEncoder({"number": [{"column": "x"}]}), {"x": values}).numpy()
+    is_real = values != sentinel
+    assert inputs[is_real, 0].std() == pytest.approx(1, abs=0.05)
+    assert (np.abs(inputs[~is_real, 0]) == 6).all()
+    assert np.ptp(inputs[is_real, 2:], axis=0) == pytest.approx(np.ones(8), abs=1e-3)
+
+
+@pytest.mark.parametrize("source", ["files", "stream", "dataset"])
+def test_a_constant_gets_its_statistics_once_it_varies(job, tmp_path, source):
+    model = DLRM(SCHEMA, hidden=[4])
+    optimizer = job.optimizer(model)
+
+    def train(day, frame):
+        path = write_parquet(tmp_path / f"{day}.parquet", **frame)
+        if source != "dataset":
+            data = path if source == "files" else downpour.Stream(tmp_path, follow=False)
+            return job.fit(model, data, batch_size=100)
+        for batch in downpour.Dataset(path, SCHEMA, 100):
+            optimizer.zero_grad()
+            model.train()(batch).mean().backward()
+            optimizer.step()
+
+    train(0, sales(400).assign(year=0.0))
+    prices = model.numbers.statistics[1].clone()
+    train(1, sales(300).assign(year=1.0))
+    assert model.numbers.statistics[0, 1] == 0
+    train(2, sales(1000).sample(frac=1, random_state=0))
+    assert year_range(model)[1] == 2024 and model.numbers.statistics[1].equal(prices)
+    years = model.numbers.statistics.clone()
+    train(3, sales(400, 2100))
+    assert model.numbers.statistics.equal(years)
+
+
+def test_quantiles_come_from_all_of_a_sorted_compressed_file(job, tmp_path):
+    sales(100_000).to_csv(path := tmp_path / "sales.csv.gz", index=False)
+    job.optimizer(model := DLRM(SCHEMA, hidden=[4]))
+    next(iter(job.loader(path, SCHEMA, 10, shuffle=False)))
+    assert year_range(model) == (1990, 2024)

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use downpour_features::{Encoded, Encoder, Result, Schema, Spec};
+use downpour_features::{Encoder, Result, Schema, Spec};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 use crate::check::spread;
-use crate::{Batches, Dataset as _, Files, permutation};
+use crate::{Batches, Dataset as _, Files};
 
 /// The size of the sample, unless wide rows reach [`VALUES_MAX`] first.
 const ROWS: usize = 1 << 14;
@@ -15,8 +17,9 @@ const VALUES_MAX: usize = 1 << 20;
 const SPLITS: usize = 8;
 /// More splits are read if they are small, up to this number.
 const SPLITS_MAX: usize = 64;
-/// A split's part of the sample is drawn from its first rows, up to this many times the sample.
-const READ_FACTOR: usize = 4;
+/// Splits are read to their end, because a compressed file is only one. To bound the wait for the
+/// first step, no more than this many rows of each are read, and then no third split is begun.
+const READ_MAX: usize = 1 << 25;
 
 impl Files {
     /// Returns the numbers of rows from all over these files, row-major and with NaN for a missing
@@ -44,28 +47,33 @@ impl Files {
         let encoder = Encoder::new(only_numbers.for_training([].into(), 1.0));
         let splits = spread(files.splits()?);
         let rows = (VALUES_MAX / width).clamp(ROWS_MIN, ROWS);
-        let mut parts: Vec<Encoded> = Vec::new();
+        let mut sample = Vec::new();
+        let mut rng = SplitMix64::seed_from_u64(0);
         let mut read = 0;
-        for split in splits.into_iter().take(SPLITS_MAX) {
-            if parts.len() >= SPLITS && read >= rows {
+        for (index, split) in splits.into_iter().take(SPLITS_MAX).enumerate() {
+            if (index >= SPLITS && read >= rows) || (index >= 2 && read >= READ_MAX) {
                 break;
             }
-            let mut batches =
-                Batches::new(files.clone(), encoder.clone(), [split], READ_FACTOR * rows);
-            if let Some(Ok(part)) = batches.next() {
-                read += part.rows();
-                parts.push(part);
-            }
-        }
-        let mut sample = Vec::new();
-        for part in &parts {
-            let share = (part.rows() * rows).div_ceil(read.max(1));
-            for row in permutation(part.rows(), 0, 0).into_iter().take(share) {
-                let range = row * width..(row + 1) * width;
-                let values = part.numbers[range.clone()].iter().zip(&part.missing_numbers[range]);
-                sample.extend(
-                    values.map(|(&value, &is_missing)| if is_missing { f32::NAN } else { value }),
-                );
+            let batches = Batches::new(files.clone(), encoder.clone(), [split], rows);
+            for batch in batches.take(READ_MAX / rows).map_while(Result::ok) {
+                let flags = batch.missing_numbers.chunks_exact(width);
+                for (values, flags) in batch.numbers.chunks_exact(width).zip(flags) {
+                    read += 1;
+                    // Reservoir sampling: each row that has been read is equally likely to stay.
+                    let slot = match read <= rows {
+                        true => read - 1,
+                        false => ((u128::from(rng.next_u64()) * read as u128) >> 64) as usize,
+                    };
+                    if slot < rows {
+                        sample.resize(read.min(rows) * width, 0.0);
+                        let row = values.iter().zip(flags);
+                        for (kept, (value, is_missing)) in
+                            sample[slot * width..].iter_mut().zip(row)
+                        {
+                            *kept = if *is_missing { f32::NAN } else { *value };
+                        }
+                    }
+                }
             }
         }
         Ok(sample)

@@ -99,8 +99,8 @@ pub use downpour_model::signature::{self, OutputKind, Signature};
 pub use error::{Error, NonFinite, Result};
 pub use job::{Import, ImportOptions, Job, ModelHold};
 pub use lifecycle::{
-    CheckpointId, Checkpointer, DenseLayout, JobBuilder, ModelVersion, Piece, SavedModel,
-    SavedVariable, VariableShape,
+    Alignment, CheckpointId, Checkpointer, DenseLayout, JobBuilder, ModelVersion, Piece,
+    SavedModel, SavedVariable, SourceLayout, VariableShape,
 };
 pub use loss::Targets;
 pub use records::{DataRecord, ModelRecord};

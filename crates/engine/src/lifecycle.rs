@@ -18,7 +18,9 @@ pub(crate) use builder::Joined;
 pub use checkpoints::Checkpointer;
 pub(crate) use checkpoints::Checkpoints;
 pub use restore::{CheckpointId, ModelVersion};
-pub use saved::{DenseLayout, Piece, SavedModel, SavedVariable, VariableShape};
+pub use saved::{
+    Alignment, DenseLayout, Piece, SavedModel, SavedVariable, SourceLayout, VariableShape,
+};
 pub(crate) use temporary::TemporaryJob;
 pub(crate) use warm_start::WarmStart;
 pub(crate) use warm_start::WarmStarter;

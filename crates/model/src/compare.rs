@@ -217,6 +217,51 @@ impl Resolved {
         old.differences(&InputKind::ALL, &new)
     }
 
+    /// Lists the changes in `new` after which a layer that takes all inputs side by side would get
+    /// one input in the place of another. A layer of another width is not copied, unless weights
+    /// are copied where their shapes `overlap`.
+    #[must_use]
+    pub fn displacements(&self, new: &Self, overlap: bool) -> Vec<String> {
+        // A model may give its padded features to other layers.
+        match [true, false].iter().any(|&with_padded| self.displaces(new, overlap, with_padded)) {
+            true => self.differences(&[InputKind::Feature, InputKind::Number], new),
+            false => Vec::new(),
+        }
+    }
+
+    fn displaces<'a>(&'a self, new: &'a Self, overlap: bool, with_padded: bool) -> bool {
+        // The first column and the width of each input of one kind, and their total.
+        let places = |schema: &'a Self, kind: InputKind| {
+            let mut total = 0;
+            let inputs = schema.inputs(kind);
+            let inputs = inputs.filter(|input| with_padded || input.settings["pool"] != "padded");
+            let places = Vec::from_iter(inputs.map(|input| {
+                let width = input.settings["dim"].as_u64();
+                let width = width.unwrap_or_else(|| input.length() as u64);
+                total += width;
+                (input, total - width, width)
+            }));
+            (places, total)
+        };
+        let [(old_features, old_width), (new_features, new_width)] =
+            [self, new].map(|schema| places(schema, InputKind::Feature));
+        let [(old_numbers, old_count), (new_numbers, new_count)] =
+            [self, new].map(|schema| places(schema, InputKind::Number));
+        let has_moved = old_features.iter().any(|(old, was, _)| {
+            new_features.iter().any(|(new, is, _)| old.name == new.name && was != is)
+        });
+        let has_other_numbers = old_numbers.len() != new_numbers.len()
+            || old_numbers
+                .iter()
+                .zip(&new_numbers)
+                .any(|((old, _, was), (new, _, is))| was != is || old.name != new.name);
+        let shifts_numbers = old_width != new_width && old_count.min(new_count) > 0;
+        let keeps_total = old_width + old_count == new_width + new_count;
+        (has_moved && (overlap || old_width == new_width || keeps_total))
+            || (has_other_numbers && old_count > 0 && (overlap || old_count == new_count))
+            || (shifts_numbers && (overlap || keeps_total))
+    }
+
     fn new(schema: &Schema) -> Self {
         let spec = schema.spec();
         // `Schema::new` has validated the column ranges.

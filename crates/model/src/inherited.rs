@@ -17,9 +17,9 @@ pub struct InheritedMeaning {
     pub model: ModelSpec,
     /// The tables that were copied.
     pub tables: Vec<String>,
-    /// Whether dense variables were copied without the user having chosen among them.
+    /// Whether dense variables were copied by position, and the user has not chosen among them.
     pub has_dense: bool,
-    /// Whether variables of another shape were copied in part.
+    /// Whether dense variables of another shape were copied in part.
     pub overlap: bool,
 }
 
@@ -32,6 +32,9 @@ impl InheritedMeaning {
         let mut changes = Vec::from_iter(tables.filter_map(|name| old.changed_keys(name, &new)));
         if self.has_dense {
             changes.extend(old.changed_meanings(&new, self.overlap));
+        }
+        if self.has_dense && changes.is_empty() {
+            changes.extend(old.displacements(&new, self.overlap));
         }
         changes
     }

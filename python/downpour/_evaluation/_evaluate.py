@@ -14,7 +14,7 @@ from torch import Tensor
 
 from downpour import metrics
 from downpour._base import _check
-from downpour._evaluation import _outputs, _retrieval, _targets
+from downpour._evaluation import _baseline, _outputs, _retrieval, _targets
 from downpour._evaluation._label_slices import LabelSlices
 from downpour._evaluation._outputs import Reading
 from downpour._evaluation._slices import Division, Slicer, Slicing
@@ -129,6 +129,9 @@ def evaluate(
     if worker.validation_data is None:
         recalls = [name for name in report if name.startswith("recall@")]
         _retrieval.warn_below_popularity(model, report, recalls, "evaluated")
+        for message in _baseline.findings(report, plain.schema.labels):
+            model.native.warn(message)
+            report["warnings"] = [*cast("list[str]", report.get("warnings", [])), message]
     return report | {"version": version}
 
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 from downpour._base import _check, _display
 from downpour._base._display import Block, Grid, number
+from downpour._evaluation import _baseline
 from downpour._evaluation._page import GRAY, Page
 
 if TYPE_CHECKING:
@@ -58,8 +59,8 @@ class Report(dict[str, Any]):
     """The result of `Job.evaluate`: a dictionary that prints as a table, also in a notebook.
 
     The table has the defined metrics beside those of a baseline, which is a `constant` prediction
-    of the mean label, or a retriever's ranking by `popularity`. With several labels, it has a
-    column for each. `dict(report)` shows all fields (docs/reference/evaluation.md).
+    of the mean label, or a retriever's ranking by `popularity`. With several labels, it has
+    both columns for each. `dict(report)` shows all fields (docs/reference/evaluation.md).
 
     Examples:
         >>> job = cluster.job("reported")
@@ -176,12 +177,18 @@ class ReportView:
 
     def columns(self) -> dict[str, dict[str, float]]:
         """Returns the metrics of the model or of each label, and those of the baselines."""
-        return self.labels() or {"model": metrics_of(self._report)} | self.baselines()
+        columns = {}
+        for label, metrics in self.labels().items():
+            columns[label] = metrics
+            if constant := _baseline.constant(self._section("labels")[label]):
+                columns[f"{label} constant"] = constant
+        return columns or {"model": metrics_of(self._report)} | self.baselines()
 
     def baselines(self) -> dict[str, dict[str, float]]:
         if self.labels():
             return {}
-        found = {"constant": self._constant(), "popularity": self._section("popularity")}
+        found = {name: self._section(name) for name in ("retriever", "popularity")}
+        found = {"constant": _baseline.constant(self._report), **found}
         return {name: metrics_of(fields) for name, fields in found.items() if fields}
 
     def names(self) -> list[str]:
@@ -200,21 +207,6 @@ class ReportView:
     def _first_label_note(self) -> list[str]:
         label = self._first_label()
         return [] if label is None else [f"Metrics that name no label are those of {label}."]
-
-    def _constant(self) -> dict[str, float]:
-        """Returns the metrics of always predicting the mean label of the evaluated data."""
-        own = metrics_of(self._report)
-        known = {"auc": 0.5, "user_auc": 0.5, "normalized_entropy": 1.0, "calibration": 1.0}
-        if own.get("normalized_entropy") and "logloss" in own:
-            known["logloss"] = own["logloss"] / own["normalized_entropy"]
-        # Only labels of 0 and 1 have an accuracy, and only their mean tells their variance.
-        if "accuracy" in own and (points := self._report.get("calibration_curve")):
-            total = sum(point["weight"] for point in points)
-            mean = min(sum(point["weight"] * point["label"] for point in points) / total, 1.0)
-            known["accuracy"] = max(mean, 1 - mean)
-            known["average_precision"] = mean
-            known["rmse"] = math.sqrt(mean * (1 - mean))
-        return {name: value for name, value in known.items() if name in own}
 
     def _summary(self) -> list[Block]:
         facts = [

@@ -213,6 +213,9 @@ class SharedItems:
             return snapshot.inputs.take(rows)
         return Inputs({self.side.id: Lists.single(snapshot.described[rows])}, {})
 
+    def size(self) -> int:
+        return len(self._current().counts.keys)
+
     def shares(self, keys: Keys) -> Floats:
         snapshot = self._current()
         counts = snapshot.counts.of(keys).occurred

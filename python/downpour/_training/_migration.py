@@ -1,4 +1,4 @@
-"""Attaches today's models to the jobs and state dicts of format version 1."""
+"""Attaches today's models to the jobs and state dicts of earlier releases."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -26,8 +26,10 @@ from downpour.data._item_side import ItemSide
 from downpour.data._keys import Keys
 from downpour.errors import UsageError
 from downpour.nn import _migration
-from downpour.nn._migration import STATISTICS, HasNamedInputs
+from downpour.nn._inputs import Inputs
+from downpour.nn._migration import STATISTICS, Ready
 from downpour.nn._stamp import Checkpoint, Stamp
+from downpour.nn._unknown import FastWeights
 
 #: See `DenseLayout` in crates/engine/src/lifecycle/saved/lift.rs.
 _Stored = Mapping[str, tuple[list[int], bool, list[float] | None]]
@@ -36,7 +38,7 @@ _LAST: Definition = ("last", {"parts": 1}, {})
 _NEEDS_EXPORT = "network-needs-export"
 
 
-class _Change(NamedTuple):
+class Change(NamedTuple):
     """See `DenseChange` in crates/checkpoint/src/migration/relayout.rs."""
 
     name: str
@@ -46,25 +48,28 @@ class _Change(NamedTuple):
     initial: Floats
 
     @staticmethod
-    def of(name: str, sources: Tensor, rule: Definition | None = None) -> "_Change":
+    def of(name: str, sources: Tensor, rule: Definition | None = None) -> "Change":
         initial = np.zeros(sources.numel(), np.float32)
-        return _Change(name, list(sources.shape), rule, sources.flatten().numpy(), initial)
+        return Change(name, list(sources.shape), rule, sources.flatten().numpy(), initial)
 
 
 def _indices(shape: list[int] | torch.Size) -> Tensor:
     return torch.arange(torch.Size(shape).numel(), device="cpu").view(shape)
 
 
-def _widened(prefix: str, module: HasNamedInputs, stored: _Stored) -> Iterator[_Change]:
-    own = {variable_name(prefix + path): new for path, new in _migration.widenings(module).items()}
+def _widened(
+    prefix: str, module: Ready, stored: _Stored, inputs: Inputs | None
+) -> Iterator[Change]:
+    widenings = _migration.widenings(module, inputs)
+    own = {variable_name(prefix + path): new for path, new in widenings.items()}
     is_old = all(name in stored and new.fits(stored[name][0]) for name, new in own.items())
     if not (own and is_old) or variable_name(prefix + STATISTICS) in stored:
         return
     for name, widening in own.items():
-        yield _Change.of(name, widening.lift(_indices(stored[name][0]), default=-1))
-    statistics = _migration.statistics(module)
+        yield Change.of(name, widening.lift(_indices(stored[name][0]), default=-1))
+    statistics = _migration.statistics(module, inputs)
     sources = torch.full(statistics.shape, -1, device="cpu")
-    change = _Change.of(variable_name(prefix + STATISTICS), sources, _LAST)
+    change = Change.of(variable_name(prefix + STATISTICS), sources, _LAST)
     yield change._replace(initial=floats(statistics))
 
 
@@ -114,13 +119,13 @@ def _with_version(mirror: Mirror, source: _Stored) -> _Stored:
     return decided
 
 
-def _transposed(mirror: Mirror, stored: _Stored) -> Iterator[_Change]:
+def _transposed(mirror: Mirror, stored: _Stored) -> Iterator[Change]:
     """The parts of a buffer were its first dimension, and had the rule of an average."""
     for buffer in _buffers_with_parts(mirror, stored):
         shape, is_old, _ = stored[buffer.name]
         if is_old and len(shape) > 1:
             rule = buffer.definition() if isinstance(buffer, MergedBuffer) else _LAST
-            yield _Change.of(buffer.name, _indices(shape).movedim(0, -1), rule)
+            yield Change.of(buffer.name, _indices(shape).movedim(0, -1), rule)
 
 
 def _require_layers(session: Session, root: nn.Module, stored: _Stored) -> None:
@@ -140,15 +145,58 @@ def _require_layers(session: Session, root: nn.Module, stored: _Stored) -> None:
             )
 
 
-def _changes(root: nn.Module, mirror: Mirror, stored: _Stored) -> list[_Change]:
+def _changes(
+    root: nn.Module, mirror: Mirror, stored: _Stored, inputs: Mapping[str, Inputs]
+) -> list[Change]:
     changes = list(_transposed(mirror, stored))
     for prefix, module in _migration.ready_modules(root):
-        changes += _widened(prefix, module, stored)
+        changes += _widened(prefix, module, stored, inputs.get(prefix))
     return changes
 
 
+def source_changes(
+    root: nn.Module, mirror: Mirror, source: _Stored, inputs: Mapping[str, Inputs]
+) -> list[Change]:
+    """Returns what gives the source of a warm start today's layers, with its own `inputs`."""
+    return _changes(root, mirror, _with_version(mirror, source), inputs)
+
+
+def _fast_weights(root: nn.Module) -> Iterator[tuple[str, FastWeights]]:
+    for path, module in root.named_modules():
+        if isinstance(module, FastWeights):
+            yield _torch_private.uncompiled_path(f"{path}.weight".lstrip(".")), module
+
+
+def unused_weights(session: Session, root: nn.Module, trains: bool) -> list[int]:
+    """Turns off the `FastWeights` in a job that was trained without them.
+
+    Its stored network then stays valid. Returns the `id` of each weight that the job must not get.
+    """
+    stored = session.native.variables()
+    unused = []
+    for path, module in _fast_weights(root):
+        is_missing = bool(stored) and variable_name(path) not in stored
+        # Without a step, another worker may still be defining the variables.
+        module.is_used = not is_missing or (trains and not session.native.trained_steps())
+        if not module.is_used:
+            unused.append(id(module.weight))
+    return unused
+
+
+def _reset_fast_weights(session: Session, root: nn.Module, stored: _Stored) -> None:
+    """An attached model may be restored to a checkpoint that differs in having them."""
+    for path, module in _fast_weights(root):
+        if variable_name(path) in stored and not module.is_used:
+            raise UsageError(
+                f"job {session.name!r} now has {path}, which it lacked when the model was "
+                "attached; pass the model to job.optimizer() or job.attach() again"
+            )
+        if stored and variable_name(path) not in stored:
+            module.weight.data.zero_()
+
+
 def lift_job(session: Session, root: nn.Module, mirror: Mirror, trains: bool) -> bool:
-    """Gives a job, or the source of its warm start, the layers of `root` for their older form.
+    """Gives a job the layers of `root` for their older form.
 
     Returns:
         Whether that has withdrawn a network which a batch of a loader can convert again.
@@ -156,11 +204,10 @@ def lift_job(session: Session, root: nn.Module, mirror: Mirror, trains: bool) ->
     Raises:
         UsageError: The model cannot compute what the job's did, or the job cannot change.
     """
-    source = _with_version(mirror, _native.warm_start_layout(session.native))
-    _native.lift_warm_start(session.native, _changes(root, mirror, source))
     stored = _native.dense_layout(session.native)
     _require_layers(session, root, stored)
-    changes = _changes(root, mirror, stored)
+    _reset_fast_weights(session, root, stored)
+    changes = _changes(root, mirror, stored, {})
     if not changes:
         return False
     if not trains:
@@ -209,6 +256,9 @@ def as_stamped(
     stamp: Stamp, root: nn.Module, dense: Mapping[str, Tensor], layout: Mapping[str, str]
 ) -> tuple[Mapping[str, Tensor], Mapping[str, str]]:
     """Returns a model's tensors and layout as the release of `stamp` would have described them."""
+    absent = {path for path, _ in _fast_weights(root)} - stamp.layout.keys()
+    dense = {path: tensor for path, tensor in dense.items() if path not in absent}
+    layout = {path: text for path, text in layout.items() if path not in absent}
     if stamp.format > 1:
         return dense, layout
     old_layout = dict(layout)

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from downpour import _native
 from downpour._base import _check, _gpu, _torch_private
 from downpour._base._device import floats
-from downpour._training import _attributes, _migration, _single_samples, _wrappers
+from downpour._training import _attributes, _migration, _single_samples, _warm_start, _wrappers
 from downpour._training._clipping import ClippingCheck
 from downpour._training._eval_mode import EvalMode, PossibleStep
 from downpour._training._group_owner import GroupOwner
@@ -36,6 +36,7 @@ from downpour._training._writes import Layers
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._sampled import SampledReads
+from downpour.data._schema import Schema
 from downpour.data._signature import Outputs
 from downpour.errors import UsageError
 from downpour.nn import Embedding, ItemSet, NumberEncoder, _stamp
@@ -169,7 +170,8 @@ class AttachedModel:
         if self.shares_dense:
             stored = set(self.session.native.variables())
             owns_weights = ownership is Ownership.WORKERS
-            self.mirror.add_tensors(module, self.table_of, stored, merge_rules, owns_weights)
+            excluded = [*self.table_of, *_migration.unused_weights(session, module, trains)]
+            self.mirror.add_tensors(module, excluded, stored, merge_rules, owns_weights)
         elif merge_rules:
             raise UsageError("buffers: a process group stores the buffers of rank 0; omit this")
         layers = Layers(module)
@@ -278,6 +280,7 @@ class AttachedModel:
         if rule_of is None:
             self._require_norm_limits()
         root = _wrappers.unwrapped(self.module)
+        _warm_start.align(self.session, root, self.stored_mirror)
         if _migration.lift_job(self.session, root, self.stored_mirror, self.trains):
             self.network.may_convert = True
         if self.group is None:
@@ -294,7 +297,11 @@ class AttachedModel:
         frozen = self.step.frozen() if self.trains else {}
         items = self.items.definitions() if self.items and rule_of else []
         may_be_trained = self.session.has_warm_start or bool(self.session.native.variables())
-        values = self.session.native.define((tables, items), dense, exact, frozen, skip)
+        try:
+            values = self.session.native.define((tables, items), dense, exact, frozen, skip)
+        except UsageError:
+            self._require_same_schema()
+            raise
         if self.trains and self.embeddings and may_be_trained:
             has_steps = self.session.has_warm_start or self.session.native.trained_steps() > 0
             self._has_trained_weights = has_steps
@@ -317,6 +324,13 @@ class AttachedModel:
         # A model server finds the item set by the column of IDs.
         if self.items and rule_of and "item" not in _signature.read(self.native).ids:
             _signature.store(self.native, _signature.Signature(ids=self.items.side.signature.ids))
+
+    def _require_same_schema(self) -> None:
+        """Precedes the errors that may follow from a changed schema, which says more than they."""
+        schemas = (getattr(own, "schema", None) for own in self.module.modules())
+        schema = next((own for own in schemas if isinstance(own, Schema)), None)
+        if schema is not None and self.session.native.schema() is not None:
+            _native.check_schema(self.session.native, schema.native)
 
     def _in_job(self, table: TableDefinition) -> TableDefinition:
         """Gives a table without `init` that of the job's table, which a fill may have set."""
@@ -620,6 +634,7 @@ class AttachedModel:
         names = {*self.tables, *(variable.name for variable in self.mirror.parameters)}
         stored = set(session.native.variables())
         if not is_loaded and (names & stored if self.shares_dense else stored):
+            self._require_same_schema()
             raise UsageError(
                 f"this connection has already trained job {self.name!r}, so a new model would "
                 "get those weights in place of its own. Pass fresh=True to cluster.job() to start "

@@ -1,7 +1,8 @@
 """Gives a model's `NumberEncoder`s their statistics, before the first step that needs them.
 
 All workers draw the same sample from the same files. The statistics then travel with that step,
-like any change of a buffer, and a job that has them keeps them.
+like any change of a buffer, and a job that has them keeps them. Only those of a constant are
+replaced, once the number has varied.
 """
 
 from collections.abc import Callable
@@ -13,7 +14,7 @@ import torch
 from downpour import _native
 from downpour._base._device import Floats
 from downpour.data._schema import Schema
-from downpour.nn import NumberEncoder
+from downpour.nn._numbers import Constants, NumberEncoder
 
 #: The first batch, and then one in this many, is compared with the statistics.
 _CHECK_INTERVAL = 1024
@@ -56,6 +57,7 @@ class NumberStatistics:
         ]
         #: Those that may still lack statistics.
         self._open = self._encoders
+        self._constants: Constants | None = None
         for encoder in self._encoders:
             encoder.observes_batches = False
 
@@ -68,23 +70,49 @@ class NumberStatistics:
             self._check_ranges(columns)
         self._batches += 1
         self._open = [encoder for encoder in self._open if not encoder.is_fitted()]
-        if not self._open:
-            return None
-        rows = np.empty(0, np.float32)
-        if self._unsampled is not None:
-            rows = self._unsampled.sample_numbers(self._schema.native)
-            self._unsampled = None
-        is_complete = len(rows) > 0 and not self._is_stream
-        if not len(rows):
-            rows = _numbers_of(columns)
-        sample = Sample(rows.reshape(-1, len(self._schema.numbers)), is_complete)
-        self.apply(sample)
+        sample = self._first_sample(columns) if self._open else self._later_sample(columns)
+        if sample is not None:
+            self.apply(sample)
         return sample
+
+    def _first_sample(self, columns: _native.Columns) -> Sample:
+        rows = self._sample_files()
+        is_complete = len(rows) > 0 and not self._is_stream
+        if is_complete:
+            self._constants = Constants(())
+        return Sample(rows if len(rows) else self._rows_of(columns), is_complete)
+
+    def _later_sample(self, columns: _native.Columns) -> Sample | None:
+        """Returns rows in which a number has varied that was constant so far."""
+        if self._constants is None:
+            self._constants = Constants(self._encoders)
+        if not self._constants.columns:
+            return None
+        rows = self._rows_of(columns)
+        if self._is_stream:
+            if (latest := self._constants.sample_with(rows)) is None:
+                return None
+            self._constants = None
+            return Sample(latest, True)
+        if not self._constants.differ_in(rows):
+            return None
+        self._constants = Constants(())
+        return Sample(self._sample_files(), True)
+
+    def _sample_files(self) -> Floats:
+        paths, self._unsampled = self._unsampled, None
+        rows = (
+            np.empty(0, np.float32) if paths is None else paths.sample_numbers(self._schema.native)
+        )
+        return rows.reshape(-1, len(self._schema.numbers))
+
+    def _rows_of(self, columns: _native.Columns) -> Floats:
+        rows = np.where(columns.missing_numbers > 0, np.float32(np.nan), columns.numbers)
+        return rows.reshape(columns.size, len(self._schema.numbers))
 
     def _check_ranges(self, columns: _native.Columns) -> None:
         for encoder in self._encoders:
-            rows = _numbers_of(columns).reshape(columns.size, len(self._schema.numbers))
-            for name in encoder.out_of_range(rows):
+            for name in encoder.out_of_range(self._rows_of(columns)):
                 self._warn(
                     f"number {name!r} is far outside the range in which the model first saw it, so "
                     "all its values in a batch give the same input; restore its unit, or "
@@ -93,7 +121,7 @@ class NumberStatistics:
 
     def apply(self, sample: Sample) -> None:
         if sample.is_complete:
-            for encoder in self._open:
+            for encoder in self._encoders:
                 encoder.fit(sample.rows)
             self._open = []
         else:
@@ -104,7 +132,3 @@ def encoded_numbers(module: torch.nn.Module) -> tuple[str, ...]:
     """Returns the columns that any of the model's encoders takes."""
     encoders = [child for child in module.modules() if isinstance(child, NumberEncoder)]
     return tuple({name for encoder in encoders for name in encoder.names})
-
-
-def _numbers_of(columns: _native.Columns) -> Floats:
-    return np.where(columns.missing_numbers > 0, np.float32(np.nan), columns.numbers)

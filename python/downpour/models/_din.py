@@ -4,18 +4,16 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from downpour import Batch, Schema, Signature
+from downpour import Batch, Schema
 from downpour.models._layers import (
-    ReadyModule,
+    Ranker,
     SchemaSource,
-    feature_inputs,
-    like_labels,
     mlp,
+    named_mlp,
     output_widths,
-    pooled_tables,
 )
-from downpour.nn import Embedding, NumberEncoder
-from downpour.nn._inputs import Input
+from downpour.nn import Embedding, Inputs, KeyedTensor
+from downpour.nn._inputs import Columns
 
 
 class _Standardize(nn.Module):
@@ -61,7 +59,7 @@ class Dice(nn.Module):
         return inputs * (gate + (1 - gate) * self.slope)
 
 
-class DIN(ReadyModule):
+class DIN(Ranker):
     """An MLP that gets each history as a sum, weighted by the items' relevance to the candidate.
 
     A history is a feature with `pool = "padded"`, and its candidate is a feature of the same table.
@@ -76,6 +74,8 @@ class DIN(ReadyModule):
         attention: The widths of each attention unit's hidden layers.
         hidden: The widths of the MLP's hidden layers.
         dropout: The probability of dropping a hidden unit of the MLP.
+        id_dropout: The share of the samples in which training hides the ID of each feature, so that
+            a new ID scores like an average one. Default: 0.6% to 3%, the more the rarer a label.
 
     Shape:
         - Output: `[batch]` for one label, and otherwise `[batch, labels]`. A multiclass label has
@@ -98,13 +98,13 @@ class DIN(ReadyModule):
         attention: Sequence[int] = (36,),
         hidden: Sequence[int] = (128, 64),
         dropout: float = 0.0,
+        id_dropout: float | None = None,
     ) -> None:
-        super().__init__()
-        self.schema = schema = Schema(schema)
-        self.signature = Signature.ranker(schema)
-        self.histories = _histories(schema, histories)
-        self.tables = pooled_tables(schema, exclude=self.histories)
-        self.numbers = NumberEncoder(schema)
+        schema = Schema(schema)
+        found = _histories(schema, histories)
+        super().__init__(schema, id_dropout, exclude=found)
+        self.histories = found
+        self._takes_all_histories = histories is None
         self.sequences = nn.ModuleList()
         self.attention = nn.ModuleList()
         for feature in schema.features:
@@ -115,33 +115,50 @@ class DIN(ReadyModule):
         width = sum(feature.dim for feature in schema.features) + self.numbers.output_dim
         self.top = mlp(width, hidden, sum(output_widths(schema)), dropout, Dice)
 
-    def named_inputs(self) -> dict[str, list[Input]]:
-        """Returns the inputs of each weight that takes the encoded numbers, by its path."""
-        dims = {feature.name: feature.dim for feature in self.schema.features}
-        histories = [Input("feature", name, dims[name]) for name in self.histories]
-        return {"top.0.weight": feature_inputs(self.tables) + self.numbers.inputs + histories}
+    def named_inputs(self, inputs: Inputs) -> dict[str, Columns]:
+        """Names the columns of the weights for a warm start (see `downpour.nn.Inputs`)."""
+        names = self._history_names(inputs.schema)
+        pooled = inputs.features({own.name for own in inputs.schema.features} - names)
+        histories = inputs.features(names)
+        named = self._named_encoding(inputs, pooled)
+        for index, history in enumerate(histories):
+            named[f"attention.{index}.0.weight"] = 4 * [history]
+        encoded = pooled + inputs.numbers() + histories
+        return named | named_mlp("top", self.top, encoded, inputs.outputs())
+
+    def _named_parts(self, inputs: Inputs) -> dict[str, str]:
+        histories = inputs.features(self._history_names(inputs.schema))
+        return {f"attention.{index}.": own.name for index, own in enumerate(histories)}
+
+    def _history_names(self, schema: Schema) -> set[str]:
+        names = {history for history, _ in _possible_histories(schema)}
+        return names if self._takes_all_histories else names & self.histories.keys()
 
     def forward(self, batch: Batch) -> Tensor:
-        pooled = self.tables(batch.sparse)
-        rows = pooled.values()
-        inputs = [rows, self.numbers(batch).to(rows.dtype)]
+        assert self.tables is not None
+        inputs = list(self._encode(batch))
+        pooled = KeyedTensor(self.tables.output_names, self.tables.output_dims, inputs[0])
         for index, (history, candidate) in enumerate(self.histories.items()):
             keys = self.sequences[index](batch[history])  # [batch, max_len, dim]
             query = pooled[candidate].unsqueeze(1).expand_as(keys)
             weights = self.attention[index](torch.cat([query, keys, query - keys, query * keys], 2))
             # Padding embeds to zeros, so it needs no mask.
             inputs.append((weights * keys).sum(1))
-        return like_labels(self.top(torch.cat(inputs, 1)))
+        return self._results(self.top(torch.cat(inputs, 1)))
 
 
-def _histories(schema: Schema, chosen: Mapping[str, str] | None) -> dict[str, str]:
-    """Returns the candidate of each history, in the order of the schema."""
-    possible = [
+def _possible_histories(schema: Schema) -> list[tuple[str, str]]:
+    return [
         (history.name, candidate.name)
         for history in schema.features
         for candidate in schema.features
         if history.table == candidate.table and history.pooling == "padded" != candidate.pooling
     ]
+
+
+def _histories(schema: Schema, chosen: Mapping[str, str] | None) -> dict[str, str]:
+    """Returns the candidate of each history, in the order of the schema."""
+    possible = _possible_histories(schema)
     if not possible:
         raise ValueError(
             'DIN needs a history; give a list column `pool = "padded"`, a `max_len` and the '

@@ -7,13 +7,26 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from downpour import Schema
+from downpour import Batch, Schema, Signature
 from downpour.init import Initializer
-from downpour.nn import EmbeddingBagCollection, EmbeddingBagConfig
-from downpour.nn._inputs import Input
-from downpour.nn._migration import lift_state_dict
+from downpour.nn import EmbeddingBagCollection, EmbeddingBagConfig, Inputs, NumberEncoder
+from downpour.nn._inputs import Columns, Input
+from downpour.nn._migration import STATISTICS, lift_state_dict
+from downpour.nn._unknown import (
+    ID_DROPOUT_MAX,
+    FastWeights,
+    UnknownVectors,
+    checked_dropout,
+    features_of,
+)
 
 SchemaSource = Schema | Mapping[str, object] | str | os.PathLike[str]
+
+#: A hidden ID tells as much about an average one as its label varies. So the default `id_dropout`
+#: times that variance is this, which a label with 5% positives reaches at 1/32.
+_HIDDEN_VARIANCE = 0.0015
+#: At this speed, the offsets reach the logit of a rare label within about 100 steps.
+_OFFSET_SPEED = 32.0
 
 
 class ReadyModule(nn.Module):
@@ -27,10 +40,94 @@ class ReadyModule(nn.Module):
         self.register_load_state_dict_pre_hook(lift_state_dict)
 
 
-def feature_inputs(tables: EmbeddingBagCollection, dim: int | None = None) -> list[Input]:
-    """Names the columns of the pooled rows. With `dim`, a layer gets only that many of each."""
-    features = zip(tables.output_names, tables.output_dims, strict=True)
-    return [Input("feature", name, dim or width) for name, width in features]
+class Ranker(ReadyModule):
+    """The inputs of a ranking model: one embedding for each feature, and the encoded numbers.
+
+    Args:
+        exclude: The features that the model embeds by itself.
+        dim: The width of all rows. Default: that of each feature.
+        batch_norm: Whether the last hidden layer has one. It then cannot shift the outputs, which
+            get offsets for that.
+    """
+
+    def __init__(
+        self,
+        schema: Schema,
+        id_dropout: float | None,
+        *,
+        exclude: Collection[str] = (),
+        dim: int | None = None,
+        batch_norm: bool = False,
+    ) -> None:
+        super().__init__()
+        if not (schema.features or schema.numbers):
+            raise ValueError("schema has no input; add a `key`, a `bucket` or a `number`")
+        refuse_parallel_columns(schema)
+        self.schema = schema
+        self.signature = Signature.ranker(schema)
+        self.id_dropout = None if id_dropout is None else checked_dropout(id_dropout)
+        self.tables = pooled_tables(schema, exclude=exclude, dim=dim) if schema.features else None
+        self.unknown = None
+        if self.tables is not None:
+            self.unknown = UnknownVectors(*features_of(self.tables), batch_norm)
+        self.numbers = NumberEncoder(schema)
+        outputs = sum(output_widths(schema))
+        self.offsets = FastWeights(outputs, _OFFSET_SPEED) if batch_norm else None
+        #: The width of the embeddings together.
+        self.rows_dim = self.tables.output_dim if self.tables is not None else 0
+        objectives = (schema.objectives.get(label, "binary") for label in schema.labels)
+        self._binary = [index for index, own in enumerate(objectives) if own == "binary"]
+
+    def _encode(self, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Returns the `[batch, rows_dim]` embeddings, and the encoded numbers in their type."""
+        if self.tables is None or self.unknown is None:
+            numbers = self.numbers(batch).to(next(self.parameters()).dtype)
+            return numbers[:, :0], numbers
+        rows = self.tables(batch.sparse).values()
+        share = self._hidden_share(batch, rows, self.unknown.share_max) if self.training else 0.0
+        rows = self.unknown.fill(rows, share)
+        return rows, self.numbers(batch).to(rows.dtype)
+
+    def _hidden_share(self, batch: Batch, rows: Tensor, share_max: float) -> Tensor | float:
+        if self.id_dropout is not None:
+            return self.id_dropout
+        share_max = min(ID_DROPOUT_MAX, share_max)
+        if not (self._binary and batch.labels.numel()):
+            return min(4 * _HIDDEN_VARIANCE, share_max)
+        means = batch.labels.reshape(len(rows), -1).float().nanmean(0).nan_to_num(0.5).clamp(0, 1)
+        variances = torch.stack([means[index] * (1 - means[index]) for index in self._binary])
+        return (_HIDDEN_VARIANCE / variances.min()).clamp(max=share_max).to(rows.device)
+
+    def _results(self, outputs: Tensor) -> Tensor:
+        """Turns the `[batch, outputs]` results of the last layer into those of the model."""
+        if self.offsets is not None and self.offsets.is_used:
+            outputs = outputs + self.offsets.scaled().to(outputs.dtype)
+        # Unlike PyTorch, ONNX refuses to squeeze a dimension that is longer than 1.
+        return outputs.squeeze(1) if outputs.shape[1] == 1 else outputs
+
+    def _named_encoding(self, inputs: Inputs, features: list[Input]) -> dict[str, Columns]:
+        """Returns the part of `named_inputs` that describes the weights of this class."""
+        return {
+            "unknown.weight": features,
+            "offsets.weight": inputs.outputs(),
+            STATISTICS: (inputs.raw_numbers(), None),
+        }
+
+
+def all_features(inputs: Inputs) -> list[Input]:
+    return inputs.features({feature.name for feature in inputs.schema.features})
+
+
+def named_mlp(
+    path: str, layers: nn.Sequential, inputs: list[Input] | None, outputs: list[Input] | None
+) -> dict[str, Columns]:
+    """Names the columns of an MLP's first layer, and the rows of its last."""
+    last = f"{path}.{len(layers) - 1}"
+    named: dict[str, Columns] = {} if inputs is None else {f"{path}.0.weight": inputs}
+    if outputs is not None:
+        named[f"{last}.weight"] = (outputs, inputs if len(layers) == 1 else None)
+        named[f"{last}.bias"] = (outputs,)
+    return named
 
 
 def pooled_tables(
@@ -72,7 +169,7 @@ def refuse_parallel_columns(schema: Schema, but_label: str | None = None) -> Non
 
 def common_dim(schema: Schema, dim: int | None) -> int:
     """Returns the width of all embeddings, for a model that multiplies them with each other."""
-    dims = sorted({feature.dim for feature in schema.features}) if dim is None else [dim]
+    dims = sorted({feature.dim for feature in schema.features} or {1}) if dim is None else [dim]
     if len(dims) != 1:
         raise ValueError(f"the model needs features of one width, got {dims}; pass `dim`")
     return dims[0]
@@ -83,12 +180,6 @@ def output_widths(schema: Schema) -> tuple[int, ...]:
     if not schema.labels:
         raise ValueError("schema has no label, which a ranking model needs; add a `label`")
     return schema.output_widths
-
-
-def like_labels(results: Tensor) -> Tensor:
-    """Gives `[batch, 1]` results the shape of `Batch.labels`."""
-    # Unlike PyTorch, ONNX refuses to squeeze a dimension that is longer than 1.
-    return results.squeeze(1) if results.shape[1] == 1 else results
 
 
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:

@@ -30,12 +30,14 @@ from downpour.data._schema import Schema, SchemaSource
 from downpour.data._storage import Storage
 from downpour.init import Initializer, Uniform
 from downpour.nn._batch_rows import Request
+from downpour.nn._inputs import Inputs
 from downpour.nn._interception import interceptable
 from downpour.nn._items import ItemSet
 from downpour.nn._jagged import Jagged, JaggedFeatures, KeyedTensor, check_offsets, check_weights
 from downpour.nn._numbers import NumberEncoder
 from downpour.nn._pool import pool
 from downpour.nn._rows import EmbeddingModule, Found, InitialRows, NormLimit, TableDefinition
+from downpour.nn._unknown import OutOfVocabulary
 from downpour.nn._weight import TableWeight, reject_write
 
 __all__ = [
@@ -43,9 +45,12 @@ __all__ = [
     "EmbeddingBag",
     "EmbeddingBagCollection",
     "EmbeddingBagConfig",
+    "Inputs",
     "ItemSet",
     "KeyedTensor",
     "NumberEncoder",
+    "OutOfVocabulary",
+    "freeze_table",
 ]
 
 # A program may move its model to "cuda" before it connects.
@@ -504,6 +509,7 @@ class EmbeddingBagCollection(EmbeddingModule):
         self.output_names = [
             f"{f}@{config.name}" if features.count(f) > 1 else f for f, config, _ in uses
         ]
+        self.output_poolings = [pooling for _, _, pooling in uses]
         self.output_dim = sum(self.output_dims)
         groups: dict[int, dict[str, list[_Use]]] = {}
         for index, (feature, config, pooling) in enumerate(uses):
@@ -581,3 +587,26 @@ class EmbeddingBagCollection(EmbeddingModule):
 
     def extra_repr(self) -> str:
         return ", ".join(f"{table.name!r}: {table.dim}" for table in self.definitions.values())
+
+
+def freeze_table(model: torch.nn.Module, name: str) -> None:
+    """Keeps training from changing one table of a model, such as one of pre-trained vectors.
+
+    It sets `requires_grad` to false for that table alone, also in a module that has several.
+
+    Raises:
+        ValueError: The model has no such table.
+
+    Examples:
+        >>> model = downpour.models.DeepFM(schema)
+        >>> downpour.nn.freeze_table(model, "item")
+        >>> optimizer = cluster.job("frozen").optimizer(model)
+    """
+    names = set()
+    for module in (own for own in model.modules() if isinstance(own, EmbeddingModule)):
+        for attribute, table in module.definitions.items():
+            names.add(table.name)
+            if table.name == name:
+                module.get_parameter(attribute).requires_grad_(False)
+    if name not in names:
+        raise ValueError(f"model has no table {name!r}; it has {sorted(names)}")

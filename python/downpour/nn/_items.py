@@ -21,6 +21,8 @@ class ItemSource(Protocol):
 
     def observe(self, batch: Batch) -> None: ...
 
+    def size(self) -> int: ...
+
     def shares(self, keys: Keys) -> Floats: ...
 
     def draw(self, count: int) -> tuple[Inputs, float]: ...
@@ -72,6 +74,11 @@ class ItemSet(nn.Module):
         """Adds the items of a batch with the next step, if the model is training with gradients."""
         if self.training and torch.is_grad_enabled():
             self._shared().observe(batch)
+
+    @torch.compiler.disable
+    def size(self) -> int:
+        """Returns the number of items, as this worker has last read it."""
+        return self._shared().size()
 
     @torch.compiler.disable
     def shares(self, keys: Tensor) -> Tensor:

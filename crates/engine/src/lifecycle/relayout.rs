@@ -7,7 +7,7 @@ use downpour_checkpoint::store::{Access, Store};
 use downpour_core::model::spec::Shape;
 use downpour_core::setting::Setting;
 
-use super::saved::{DenseLayout, is_averaged};
+use super::saved::{Alignment, DenseLayout, SourceLayout, is_averaged};
 use super::{CheckpointId, Checkpointer};
 use crate::{Error, Job, Result};
 
@@ -24,18 +24,18 @@ impl Job {
         dense.collect()
     }
 
-    /// Like [`Job::dense_layout`], for the source of this process's unfinished warm start. Without
-    /// one, the result is empty. Only the variables that it selects have values.
+    /// Describes the source of this process's unfinished warm start. Without one, the result is
+    /// empty.
     ///
     /// # Errors
     /// Fails if the source cannot be opened.
-    pub fn warm_start_layout(&self) -> Result<DenseLayout> {
+    pub fn warm_start_layout(&self) -> Result<SourceLayout> {
         self.warm_starter().source_layout()
     }
 
-    /// Makes [`Job::finish_warm_start`] read its source with `changes`.
-    pub fn lift_warm_start(&self, changes: Vec<DenseChange>) {
-        self.warm_starter().set_changes(changes);
+    /// Makes [`Job::finish_warm_start`] read its source with `alignment`.
+    pub fn align_warm_start(&self, alignment: Alignment) {
+        self.warm_starter().set_alignment(alignment);
     }
 }
 

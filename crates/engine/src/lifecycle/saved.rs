@@ -28,9 +28,9 @@ use downpour_model::inherited::InheritedMeaning;
 
 use crate::connection::{CLOSE_TIMEOUT, Cluster};
 use crate::{Error, Result};
-pub use lift::DenseLayout;
 use lift::Lift;
 pub(super) use lift::is_averaged;
+pub use lift::{Alignment, DenseLayout, SourceLayout};
 
 /// Approximate number of floats in a page of an export's table.
 const PAGE_FLOATS: usize = 1 << 18;
@@ -134,7 +134,11 @@ pub struct SavedModel {
     pub(super) inherited: Option<InheritedMeaning>,
     variables: BTreeMap<String, SavedVariable>,
     storage: Storage,
+    /// The variables as they are stored, before any of the `lifts`.
+    stored: BTreeMap<String, SavedVariable>,
     lifts: BTreeMap<String, Lift>,
+    /// See [`Alignment::is_complete`].
+    pub(super) is_aligned: bool,
     /// Protects a checkpoint from the first read on.
     reference: OnceLock<Reference>,
 }
@@ -269,7 +273,7 @@ impl SavedModel {
         mut each: impl FnMut(&str, Piece) -> Result<()>,
     ) -> Result<()> {
         let is_dense = |name: &str| {
-            self.variables
+            self.stored
                 .get(name)
                 .is_some_and(|saved| matches!(saved.shape, VariableShape::Dense(_)))
         };
@@ -281,7 +285,7 @@ impl SavedModel {
         let mut dense: BTreeMap<String, Blocks> = BTreeMap::new();
         let mut add = |spec: &VariableSpec, piece: Piece| {
             // The optimizer may have changed while the source was being written or read.
-            let listed = self.variables.get(&spec.name).and_then(|variable| variable.optimizer);
+            let listed = self.stored.get(&spec.name).and_then(|variable| variable.optimizer);
             let has_state = listed.is_some_and(|listed| same_state(&listed, &spec.optimizer));
             match &spec.shape {
                 Shape::Table(_) if has_state => each(&spec.name, piece),

@@ -12,7 +12,6 @@ mod positions;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use downpour_checkpoint::migration::DenseChange;
 use downpour_core::model::pattern;
 use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
@@ -21,7 +20,7 @@ use downpour_model::claims::{PinnedSource, WarmStartDefinition, warm_start};
 use parking_lot::Mutex;
 
 use super::JobBuilder;
-use super::saved::{DenseLayout, SavedModel, VariableShape};
+use super::saved::{Alignment, SavedModel, SourceLayout, VariableShape};
 use crate::connection::{Connection, status};
 use crate::records::ModelRecord;
 use crate::variables::Variables;
@@ -187,8 +186,7 @@ pub(crate) struct WarmStarter {
     options: Option<WarmStart>,
     /// Protects the checkpoint of the warm start until it is copied.
     pinned_source: Mutex<Option<SavedModel>>,
-    /// How the dense variables of a source from an earlier release become the model's.
-    changes: Mutex<Vec<DenseChange>>,
+    alignment: Mutex<Alignment>,
 }
 
 impl WarmStarter {
@@ -207,7 +205,7 @@ impl WarmStarter {
             options.is_done(&connection.job_name(), Some(&connection.status()?))?;
         }
         let pinned_source = Mutex::new(source);
-        Ok(Self { connection, options, pinned_source, changes: Mutex::default() })
+        Ok(Self { connection, options, pinned_source, alignment: Mutex::default() })
     }
 
     /// Returns the source that this process has named.
@@ -215,21 +213,21 @@ impl WarmStarter {
         self.options.as_ref().map(|options| options.source.as_str())
     }
 
-    /// Returns the dense variables of the source, if this process has yet to copy from it.
-    pub(crate) fn source_layout(&self) -> Result<DenseLayout> {
-        let Some(own) = &self.options else { return Ok(DenseLayout::new()) };
+    /// Describes the source, if this process has yet to copy from it.
+    pub(crate) fn source_layout(&self) -> Result<SourceLayout> {
+        let Some(own) = &self.options else { return Ok(SourceLayout::default()) };
         let Some((definition, false)) = warm_start(&self.connection.claims()?)? else {
-            return Ok(DenseLayout::new());
+            return Ok(SourceLayout::default());
         };
-        let mut layout = own.open(&self.connection, definition.pinned.as_ref())?.dense_layout()?;
-        for (name, (_, _, values)) in &mut layout {
+        let mut layout = own.open(&self.connection, definition.pinned.as_ref())?.layout()?;
+        for (name, (_, _, values)) in &mut layout.dense {
             values.take_if(|_| !own.selects(name));
         }
         Ok(layout)
     }
 
-    pub(crate) fn set_changes(&self, changes: Vec<DenseChange>) {
-        *self.changes.lock() = changes;
+    pub(crate) fn set_alignment(&self, alignment: Alignment) {
+        *self.alignment.lock() = alignment;
     }
 
     /// See [`Job::finish_warm_start`](crate::Job::finish_warm_start).
@@ -248,7 +246,7 @@ impl WarmStarter {
                 none => {
                     let (connection, pinned) = (&self.connection, definition.pinned.as_ref());
                     let mut source = own.open(connection, pinned)?;
-                    source.lift(&self.changes.lock());
+                    source.lift(&self.alignment.lock());
                     none.insert(Copier::new(connection, variables, model, own, source, pinned)?)
                 }
             };

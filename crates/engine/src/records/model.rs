@@ -126,7 +126,8 @@ impl ModelRecord {
         Err(Error::usage(format!(
             "{} has copied variables from {} by their names and shapes, but the schema has \
              changed: {}. Use the source's settings, or start again with {}, and in {} exclude the \
-             variables that now mean something else, or name those to take",
+             variables that now mean something else, or name those to take. A Python model can \
+             declare `named_inputs` instead",
             self.subject,
             inherited.source,
             changes.join("; "),

@@ -1,12 +1,15 @@
 //! Answers requests: finds the eligible items, retrieves the best of them, and ranks those.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use arrow_array::RecordBatch;
+use arrow_array::{ArrayRef, Float32Array, RecordBatch};
 use serde_json::Value;
 
 use super::Index;
-use super::request::{Fallback, ITEMS_MAX, Item, Request, Response, id_text, invalid, to_column};
+use super::request::{
+    Fallback, ITEMS_MAX, Item, Order, Request, Response, id_text, invalid, to_column,
+};
 use super::search::{self, Eligible, Hit, Query};
 use super::{known, rescore};
 use crate::{Error, Result};
@@ -14,14 +17,26 @@ use crate::{Error, Result};
 /// The number of items that a ranker gets by default.
 const RETRIEVED_DEFAULT: usize = 200;
 
+/// The columns in which a ranker gets each item's place among the retrieved ones, from 1, and the
+/// score that has retrieved it.
+const RETRIEVAL_RANK: &str = "retrieval_rank";
+const RETRIEVAL_SCORE: &str = "retrieval_score";
+
 /// The number of requests that scan the vectors together.
 pub(super) const BATCH_REQUESTS: usize = 64;
 
 /// How a request gets its items, before any ranker.
 enum Retrieval {
     Search(Query),
-    Scored(Vec<Hit>),
+    Scored(Ranked),
     Fallback(Fallback, Vec<u32>),
+}
+
+/// Items in their order, best first.
+struct Ranked {
+    hits: Vec<Hit>,
+    /// For a weighted sum, the value of each of its outputs, by item.
+    outputs: Vec<(String, BTreeMap<u32, f32>)>,
 }
 
 struct Plan {
@@ -81,8 +96,8 @@ impl Index {
             (None, None) => {
                 let items = (0..self.len() as u32).filter(|&item| eligible.contains(item));
                 let items = Vec::from_iter(items.take(ITEMS_MAX + 1));
-                let output = request.output.as_deref().filter(|_| request.ranker.is_none());
-                Retrieval::Scored(self.rank(request, &items, output)?)
+                let output = request.output.as_ref().filter(|_| request.ranker.is_none());
+                Retrieval::Scored(self.rank(request, &items, None, output)?)
             }
             (Some(_), _) if request.output.is_some() && request.ranker.is_none() => {
                 return Err(invalid("output", "only a ranking model has outputs to choose from"));
@@ -136,9 +151,13 @@ impl Index {
         Ok(self.catalog.find(field, &texts)?)
     }
 
-    /// Returns one row with the user's values, and missing values for the item's.
-    fn user_row(&self, request: &Request) -> Result<RecordBatch> {
-        let column = |name: &str| match (request.user.get(name), self.is_of_item(name)) {
+    /// Returns one row with the user's values, and missing values for the item's and for those
+    /// that are `retrieved`.
+    fn user_row(&self, request: &Request, retrieved: Option<&RecordBatch>) -> Result<RecordBatch> {
+        let is_given = |name: &str| {
+            self.is_of_item(name) || retrieved.is_some_and(|own| own.column_by_name(name).is_some())
+        };
+        let column = |name: &str| match (request.user.get(name), is_given(name)) {
             (Some(_), true) => Err(format!("{name:?} comes from the catalog; leave it out")),
             (None, false) => Err(format!(
                 "model {:?} reads {name:?}, but the fields are {:?}; send its value or null under \
@@ -160,7 +179,7 @@ impl Index {
     /// Returns `None` if the model can use none of the user's values.
     fn user_vector(&self, request: &Request, [user, item]: [usize; 2]) -> Result<Option<Vec<f32>>> {
         let mut encoded =
-            self.model.encode_side(self.user_row(request)?, |name| !self.is_of_item(name))?;
+            self.model.encode_side(self.user_row(request, None)?, |name| !self.is_of_item(name))?;
         known::skip_unknown_items(&self.model, &mut encoded)?;
         let mut predictions = self.model.run(&[&encoded])?;
         if self.has_moved(item, &predictions) {
@@ -185,8 +204,14 @@ impl Index {
         Retrieval::Fallback(popular.map_or(Fallback::CatalogOrder, |_| Fallback::Popularity), items)
     }
 
-    /// Scores `items` for the request's user, and returns the best first.
-    fn rank(&self, request: &Request, items: &[u32], output: Option<&str>) -> Result<Vec<Hit>> {
+    /// Scores `items` for the request's user, with any columns that their retrieval has added.
+    fn rank(
+        &self,
+        request: &Request,
+        items: &[u32],
+        retrieved: Option<&RecordBatch>,
+        order: Option<&Order>,
+    ) -> Result<Ranked> {
         if items.len() > ITEMS_MAX {
             let problem = format!(
                 "a ranking model scores at most {ITEMS_MAX} items; name them, or ask a retriever \
@@ -194,6 +219,44 @@ impl Index {
             );
             return Err(invalid("candidates", problem));
         }
+        let terms = match order {
+            None => vec![(self.score_output(None)?, 1.0)],
+            Some(Order::Output(name)) => vec![(self.score_output(Some(name))?, 1.0)],
+            Some(Order::WeightedSum(weights)) => weights
+                .iter()
+                .map(|(name, weight)| Ok((self.score_output(Some(name))?, *weight)))
+                .collect::<Result<_>>()?,
+        };
+        let values = self.predict(&self.user_row(request, retrieved)?, items, retrieved)?.values;
+        let score = |at| terms.iter().map(|&(output, weight)| weight * values[output][at]).sum();
+        let scores: Vec<f32> = (0..items.len()).map(|at: usize| score(at)).collect();
+        if let Some(at) = scores.iter().position(|score| !score.is_finite()) {
+            return Err(invalid("user", self.not_finite(items[at])));
+        }
+        let shown = terms.iter().filter(|_| matches!(order, Some(Order::WeightedSum(_))));
+        let outputs = shown.map(|&(output, _)| {
+            let by_item = items.iter().copied().zip(values[output].iter().copied());
+            (self.model.outputs()[output].name.clone(), by_item.collect())
+        });
+        Ok(Ranked { outputs: outputs.collect(), hits: sorted(items, scores) })
+    }
+
+    /// Returns the columns that tell this ranker how `hits` were retrieved, if it reads any. Those
+    /// of the request and of the catalog come first.
+    fn retrieval_columns(&self, request: &Request, hits: &[Hit]) -> Option<RecordBatch> {
+        let ranks = Float32Array::from_iter_values((1..=hits.len()).map(|rank| rank as f32));
+        let scores = hits.iter().map(|hit| hit.score.is_finite().then_some(hit.score));
+        let columns = [(RETRIEVAL_RANK, ranks), (RETRIEVAL_SCORE, scores.collect())];
+        let columns = columns.into_iter().filter(|(name, _)| {
+            let is_read = self.model.columns().iter().any(|column| column.name == *name);
+            is_read && !self.is_of_item(name) && !request.user.contains_key(*name)
+        });
+        let columns = columns.map(|(name, values)| (name, Arc::new(values) as ArrayRef));
+        RecordBatch::try_from_iter(columns).ok()
+    }
+
+    /// Returns the index of the output `output`, or else of the first that has one value per item.
+    fn score_output(&self, output: Option<&str>) -> Result<usize> {
         let scalars = self.model.outputs().iter().enumerate().filter(|(_, one)| one.width == 1);
         let chosen = scalars.clone().find(|(_, one)| output.is_none_or(|name| one.name == name));
         let (output, _) = chosen.ok_or_else(|| {
@@ -205,11 +268,7 @@ impl Index {
             }
             invalid("output", problem)
         })?;
-        let scores = self.predict(&self.user_row(request)?, items)?.values.swap_remove(output);
-        if let Some(at) = scores.iter().position(|score| !score.is_finite()) {
-            return Err(invalid("user", self.not_finite(items[at])));
-        }
-        Ok(sorted(items, scores))
+        Ok(output)
     }
 
     /// Returns the best `count` items by the current model, from those that older vectors `found`.
@@ -232,12 +291,16 @@ impl Index {
         found: &mut impl Iterator<Item = Vec<Hit>>,
     ) -> Result<Response> {
         let mut fallback = None;
+        let mut outputs = Vec::new();
         let mut hits = match retrieval {
             Retrieval::Search(_) if self.is_fresh() => found.next().unwrap_or_default(),
             Retrieval::Search(query) => {
                 self.rescore(&query, found.next().unwrap_or_default(), count)?
             }
-            Retrieval::Scored(hits) => hits,
+            Retrieval::Scored(ranked) => {
+                outputs = ranked.outputs;
+                ranked.hits
+            }
             Retrieval::Fallback(order, items) => {
                 fallback = Some(order);
                 items.into_iter().map(|item| Hit { item, score: f32::NAN }).collect()
@@ -246,7 +309,9 @@ impl Index {
         hits.truncate(count);
         if let Some(ranker) = ranker {
             let items = Vec::from_iter(hits.iter().map(|hit| hit.item));
-            hits = ranker.rank(request, &items, request.output.as_deref())?;
+            let retrieved = ranker.retrieval_columns(request, &hits);
+            Ranked { hits, outputs } =
+                ranker.rank(request, &items, retrieved.as_ref(), request.output.as_ref())?;
         }
         let columns = request.attributes.iter().map(|name| Ok((name, self.catalog.column(name)?)));
         let columns = columns.collect::<std::result::Result<BTreeMap<_, _>, String>>();
@@ -255,7 +320,13 @@ impl Index {
             let value =
                 |(&name, &column): (&&String, _)| (name.clone(), self.catalog.value(column, item));
             let score = score.is_finite().then_some(score);
-            Item { id: self.id(item), score, attributes: columns.iter().map(value).collect() }
+            Item {
+                id: self.id(item),
+                score,
+                outputs: outputs.iter().map(|(name, all)| (name.clone(), all[&item])).collect(),
+                position: item,
+                attributes: columns.iter().map(value).collect(),
+            }
         };
         Ok(Response {
             model_version: self.model.version().into(),

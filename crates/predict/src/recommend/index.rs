@@ -189,6 +189,12 @@ impl Index {
         &self.catalog
     }
 
+    /// Returns the items in the order in which an unknown user gets them, unless it is arbitrary.
+    #[must_use]
+    pub fn popular(&self) -> Option<&[u32]> {
+        self.popular.as_deref()
+    }
+
     /// Returns when the oldest checkpoint behind any vector was taken, in Unix milliseconds.
     #[must_use]
     pub fn oldest_vector_ms(&self) -> u64 {
@@ -368,10 +374,19 @@ impl Index {
     }
 
     /// Scores `items` for the one row of `user`, which has all of the model's columns.
-    pub(super) fn predict(&self, user: &RecordBatch, items: &[u32]) -> Result<Predictions> {
+    /// `retrieved` has a row for each item, and replaces some of those.
+    pub(super) fn predict(
+        &self,
+        user: &RecordBatch,
+        items: &[u32],
+        retrieved: Option<&RecordBatch>,
+    ) -> Result<Predictions> {
         let mut values = vec![Vec::new(); self.model.outputs().len()];
-        for items in items.chunks(BLOCK_ITEMS) {
-            let columns = self.all_columns(items.len(), &[&self.item_columns(items)?, user]);
+        for (block, items) in items.chunks(BLOCK_ITEMS).enumerate() {
+            let retrieved = retrieved.map(|all| all.slice(block * BLOCK_ITEMS, items.len()));
+            let own = self.item_columns(items)?;
+            let sources = Vec::from_iter(retrieved.iter().chain([&own, user]));
+            let columns = self.all_columns(items.len(), &sources);
             let scored = self.model.run_for_user(&columns, None)?;
             values.iter_mut().zip(scored.values).for_each(|(all, new)| all.extend(new));
         }

@@ -1,13 +1,14 @@
 //! A request for recommendations and its response, as the server and Python exchange them in JSON.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow_array::builder::{Float64Builder, MapBuilder, StringBuilder};
 use arrow_array::{ArrayRef, BooleanArray, Float64Array, ListArray, NullArray, StringArray};
 use arrow_buffer::OffsetBuffer;
 use arrow_schema::Field;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::{Error, Result};
@@ -30,9 +31,17 @@ pub struct Request {
     /// The name of the model that orders the retrieved items.
     pub ranker: Option<String>,
     pub(super) retrieve: Option<usize>,
-    pub(super) output: Option<String>,
+    pub(super) output: Option<Order>,
     /// The catalog's columns to return.
     pub attributes: Vec<String>,
+}
+
+/// Which of a ranking model's outputs order the items.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(untagged, expecting = "it must be the name of an output, or a weight for each name")]
+pub(super) enum Order {
+    Output(String),
+    WeightedSum(BTreeMap<String, f32>),
 }
 
 impl Request {
@@ -67,6 +76,9 @@ impl Request {
         }
         if request.retrieve.is_some_and(|count| count < request.k.unwrap_or(0)) {
             return Err(invalid("retrieve", "it must be at least k"));
+        }
+        if matches!(&request.output, Some(Order::WeightedSum(weights)) if weights.is_empty()) {
+            return Err(invalid("output", "it has no weight; name at least one output"));
         }
         Ok(request)
     }
@@ -169,6 +181,12 @@ pub struct Item {
     pub id: Value,
     /// `None` for a fallback that no ranker has scored.
     pub score: Option<f32>,
+    /// Each output of a score that is a weighted sum.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub outputs: BTreeMap<String, f32>,
+    /// The item's row in the catalog.
+    #[serde(skip)]
+    pub position: u32,
     /// The values of the requested columns.
     #[serde(skip_serializing_if = "Map::is_empty")]
     pub attributes: Map<String, Value>,

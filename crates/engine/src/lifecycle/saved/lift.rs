@@ -1,9 +1,12 @@
-//! Reads the dense variables of an earlier release in the layout of today's model.
+//! Reads the variables of a saved model in the layout of the model that takes them.
 
 use std::collections::BTreeMap;
 
 use downpour_checkpoint::migration::DenseChange;
+use downpour_core::hash::salt;
+use downpour_core::model::init::{Init, Initializer, NormalSamples};
 use downpour_core::model::optimizer::{OptimizerSpec, Rule};
+use downpour_model::ModelSpec;
 
 use super::{Piece, SavedModel, SavedVariable, Storage, VariableShape};
 use crate::{Error, Result};
@@ -13,10 +16,41 @@ use crate::{Error, Result};
 /// its values, from which the model may tell.
 pub type DenseLayout = BTreeMap<String, (Vec<u64>, bool, Option<Vec<f32>>)>;
 
-/// A change of a [`SavedModel`]'s variable, and the number of weights that are stored for it.
-pub(super) struct Lift {
-    change: DenseChange,
-    stored_floats: Option<usize>,
+/// What a model needs to know about the source of its warm start, to derive its [`Alignment`].
+#[derive(Debug, Default)]
+pub struct SourceLayout {
+    /// The dense variables. Only those that the warm start selects have values.
+    pub dense: DenseLayout,
+    /// The number of floats in a row of each table.
+    pub tables: BTreeMap<String, u32>,
+    /// The schema and the signature, as far as they are stored.
+    pub model: ModelSpec,
+}
+
+/// How the variables of a saved model become those of a model with other inputs or layers.
+#[derive(Clone, Debug, Default)]
+pub struct Alignment {
+    /// The dense variables that change, each after the name of the saved one that it reads.
+    pub dense: Vec<(String, DenseChange)>,
+    /// For the tables that change, the saved column of each column. The others get initial values.
+    pub tables: BTreeMap<String, Vec<Option<usize>>>,
+    /// The saved variables whose names mean something else in the model.
+    pub dropped: Vec<String>,
+    /// Whether all dense variables then have the meaning that the model's schema gives them.
+    pub is_complete: bool,
+}
+
+/// How a variable of a [`SavedModel`] is computed from what is stored.
+pub(super) enum Lift {
+    /// `stored` has the name and the number of weights of the variable that `change` reads.
+    Dense {
+        change: Box<DenseChange>,
+        stored: Option<(String, usize)>,
+    },
+    Table {
+        sources: Vec<Option<usize>>,
+        stored_dim: usize,
+    },
 }
 
 pub(crate) fn is_averaged(optimizer: &OptimizerSpec) -> bool {
@@ -24,7 +58,19 @@ pub(crate) fn is_averaged(optimizer: &OptimizerSpec) -> bool {
 }
 
 impl SavedModel {
-    pub(in crate::lifecycle) fn dense_layout(&self) -> Result<DenseLayout> {
+    pub(in crate::lifecycle) fn layout(&self) -> Result<SourceLayout> {
+        let tables = self.variables.iter().filter_map(|(name, saved)| match saved.shape {
+            VariableShape::Table(dim) => Some((name.clone(), dim)),
+            VariableShape::Dense(_) => None,
+        });
+        let mut model = self.model.clone();
+        if let Some(inherited) = self.inherited.as_ref().filter(|_| model.schema.is_none()) {
+            model.schema.clone_from(&inherited.model.schema);
+        }
+        Ok(SourceLayout { dense: self.dense_layout()?, tables: tables.collect(), model })
+    }
+
+    fn dense_layout(&self) -> Result<DenseLayout> {
         if let Storage::Export(export) = &self.storage {
             let dense = export.dense()?.into_iter().map(|(name, tensor)| {
                 let undecided = tensor.has_parts_first.is_none().then_some(tensor.values);
@@ -40,21 +86,31 @@ impl SavedModel {
         Ok(dense.collect())
     }
 
-    /// Makes [`SavedModel::variables`] and every read show the model with `changes`.
-    pub(in crate::lifecycle) fn lift(&mut self, changes: &[DenseChange]) {
-        for change in changes {
+    /// Makes [`SavedModel::variables`] and every read show the model as `alignment` changes it.
+    pub(in crate::lifecycle) fn lift(&mut self, alignment: &Alignment) {
+        self.variables.retain(|name, _| !alignment.dropped.contains(name));
+        self.is_aligned = alignment.is_complete;
+        for (source, change) in &alignment.dense {
             let shape = VariableShape::Dense(change.shape.clone());
-            let old = self.variables.remove(&change.name);
-            let stored_floats = old.as_ref().and_then(|old| match &old.shape {
-                VariableShape::Dense(shape) => Some(shape.iter().product::<u64>() as usize),
-                VariableShape::Table(_) => None,
-            });
-            let saved = match old {
-                Some(old) => SavedVariable { shape, ..old },
-                None => SavedVariable { shape, optimizer: None, frozen: None, init: None },
+            let (saved, stored) = match self.stored.get(source) {
+                Some(old @ SavedVariable { shape: VariableShape::Dense(lengths), .. }) => {
+                    let floats = lengths.iter().product::<u64>() as usize;
+                    (SavedVariable { shape, ..old.clone() }, Some((source.clone(), floats)))
+                }
+                _ => (SavedVariable { shape, optimizer: None, frozen: None, init: None }, None),
             };
             self.variables.insert(change.name.clone(), saved);
-            self.lifts.insert(change.name.clone(), Lift { change: change.clone(), stored_floats });
+            self.lifts
+                .insert(change.name.clone(), Lift::Dense { change: change.clone().into(), stored });
+        }
+        for (name, sources) in &alignment.tables {
+            if let Some(SavedVariable { shape: VariableShape::Table(dim), .. }) =
+                self.variables.get_mut(name)
+            {
+                let stored_dim = std::mem::replace(dim, sources.len() as u32) as usize;
+                self.lifts
+                    .insert(name.clone(), Lift::Table { sources: sources.clone(), stored_dim });
+            }
         }
     }
 
@@ -66,21 +122,84 @@ impl SavedModel {
         wanted: impl Fn(&str) -> bool,
         mut each: impl FnMut(&str, Piece) -> Result<()>,
     ) -> Result<()> {
-        let mut lifted = |name: &str, mut piece: Piece| {
-            if let Some(Lift { change, stored_floats }) = self.lifts.get(name) {
-                let old = Vec::from_iter(piece.values.chunks(stored_floats.unwrap_or(1)));
-                let optimizer = self.variables[name].optimizer.filter(|_| piece.steps.is_some());
-                let columns = change.columns(&old, optimizer.as_ref());
-                let unfit = |bad| Error::usage(format!("{}: {bad}", self.name));
-                piece.values = columns.map_err(unfit)?.concat();
-            }
-            each(name, piece)
-        };
-        for (name, lift) in &self.lifts {
-            if lift.stored_floats.is_none() && part == 0 && wanted(name) {
-                lifted(name, Piece { keys: vec![0], ..Piece::default() })?;
+        let mut readers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for name in self.variables.keys().filter(|name| wanted(name)) {
+            match self.lifts.get(name) {
+                Some(Lift::Dense { stored: Some((source, _)), .. }) => {
+                    readers.entry(source).or_default().push(name);
+                }
+                Some(Lift::Dense { stored: None, .. }) if part == 0 => {
+                    each(name, self.lifted(name, Piece { keys: vec![0], ..Piece::default() })?)?;
+                }
+                Some(Lift::Dense { .. }) => {}
+                _ => readers.entry(name).or_default().push(name),
             }
         }
-        self.read_stored_part((part, parts), wanted, lifted)
+        self.read_stored_part(
+            (part, parts),
+            |source| readers.contains_key(source),
+            |source, piece| {
+                let Some((last, others)) = readers[source].split_last() else { return Ok(()) };
+                for name in others {
+                    each(name, self.lifted(name, piece.clone())?)?;
+                }
+                each(last, self.lifted(last, piece)?)
+            },
+        )
     }
+
+    fn lifted(&self, name: &str, mut piece: Piece) -> Result<Piece> {
+        let Some(lift) = self.lifts.get(name) else { return Ok(piece) };
+        let saved = &self.variables[name];
+        let optimizer = saved.optimizer.filter(|_| piece.steps.is_some());
+        piece.values = match lift {
+            Lift::Dense { change, stored } => {
+                let floats = stored.as_ref().map_or(1, |(_, floats)| *floats);
+                let old = Vec::from_iter(piece.values.chunks(floats));
+                let columns = change.columns(&old, optimizer.as_ref());
+                columns.map_err(|bad| Error::usage(format!("{}: {bad}", self.name)))?.concat()
+            }
+            Lift::Table { sources, stored_dim } => {
+                let init = saved.init.unwrap_or(Init::Zeros);
+                let initializer = Initializer::new(init, self.seed(), salt(name));
+                lifted_rows(&piece, (sources, *stored_dim), &initializer, optimizer.as_ref())
+            }
+        };
+        Ok(piece)
+    }
+}
+
+/// Moves the columns of each row, and those of its optimizer state.
+fn lifted_rows(
+    piece: &Piece,
+    (sources, stored_dim): (&[Option<usize>], usize),
+    initializer: &Initializer,
+    optimizer: Option<&OptimizerSpec>,
+) -> Vec<f32> {
+    let slots = optimizer.map_or(&[][..], OptimizerSpec::slots);
+    let widths = |dim: usize| std::iter::once(dim).chain(slots.iter().map(move |s| s.width(dim)));
+    let dim = sources.len();
+    let width = widths(dim).sum();
+    let mut values = vec![0.0; piece.keys.len() * width];
+    let mut samples = NormalSamples::default();
+    let rows =
+        piece.values.chunks_exact(widths(stored_dim).sum()).zip(values.chunks_exact_mut(width));
+    for (key, (mut old, mut new)) in piece.keys.iter().zip(rows) {
+        initializer.write(*key, &mut samples, &mut new[..dim]);
+        optimizer.inspect(|optimizer| optimizer.init_state(&mut new[dim..]));
+        // With two columns, a slot for the whole row differs in width from one for each weight.
+        for ((was, is), kind) in widths(stored_dim).zip(widths(dim)).zip(widths(2)) {
+            let (before, after);
+            (before, old) = old.split_at(was);
+            (after, new) = new.split_at_mut(is);
+            if kind == 1 {
+                after.copy_from_slice(before);
+                continue;
+            }
+            for (value, source) in after.iter_mut().zip(sources) {
+                *value = source.and_then(|source| before.get(source).copied()).unwrap_or(*value);
+            }
+        }
+    }
+    values
 }

@@ -116,9 +116,11 @@ impl Cluster {
             name: format!("the export in {}", export.name()),
             model: export.features().model.clone(),
             inherited: export.features().inherited_meaning.clone(),
+            stored: variables.clone(),
             variables,
             storage: Storage::Export(export.into()),
             lifts: BTreeMap::new(),
+            is_aligned: false,
             reference: Default::default(),
         })
     }
@@ -136,9 +138,11 @@ impl Cluster {
             name,
             model,
             inherited: INHERITED_MEANING.get(properties)?,
+            stored: variables.clone(),
             variables,
             storage,
             lifts: BTreeMap::new(),
+            is_aligned: false,
             reference: Default::default(),
         })
     }

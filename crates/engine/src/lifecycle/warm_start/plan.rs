@@ -72,12 +72,13 @@ impl Plan {
             dense.iter().any(|(name, _)| pattern::matches(bare, name))
         });
         let tables = tables.into_iter().map(|(name, _)| name.clone());
+        let taken = || dense.iter().filter_map(|(name, _)| self.taken.get(*name));
         let mut meaning = InheritedMeaning {
             source: source.name().into(),
             model: source.model().clone(),
             tables: tables.filter(|name| self.taken.contains_key(name)).collect(),
-            has_dense: !has_chosen && dense.iter().any(|(name, _)| self.taken.contains_key(*name)),
-            overlap: warm_start.overlap,
+            has_dense: !has_chosen && !source.is_aligned && taken().next().is_some(),
+            overlap: !taken().all(Mapping::is_identity),
         };
         if source.model().schema.is_none() {
             let earlier = source.inherited.as_ref()?;

@@ -1,0 +1,1 @@
+"""What `Recommender` does beyond single requests: evaluation, and samples for a ranker."""
