@@ -305,13 +305,15 @@ class Recommender:
                 has the first label of `model`, only rows in which that is above 0 count.
             k: The cutoffs of `recall@k`, `ndcg@k` and `hr@k`.
             exclude: Data with the items that users have already seen, such as the training data.
-                Those and the items of a row's history are neither recommended nor counted.
+                Those and the items of a row's history are then neither recommended nor counted.
+                Default: nothing is left out, not even a history.
             **request: The fields `filter`, `retrieve` and `output`, as for `recommend`.
 
         Returns:
             The metrics of the final lists. With a ranker, `retriever` has those of `model` alone.
             Unless there is a `filter`, `popularity` has those of the most popular items, if the
             model or the catalog knows them. If either is better, the report has `warnings`.
+            `absent_targets` counts the events whose item the catalog lacks, which are misses.
 
         Raises:
             DataError: A column is absent, a value is invalid, or no row counts.

@@ -166,6 +166,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(migration::dense_layout, module)?)?;
     module.add_function(wrap_pyfunction!(migration::warm_start_layout, module)?)?;
     module.add_function(wrap_pyfunction!(migration::align_warm_start, module)?)?;
+    module.add_function(wrap_pyfunction!(migration::note_inputs, module)?)?;
     module.add_function(wrap_pyfunction!(migration::check_schema, module)?)?;
     module.add_function(wrap_pyfunction!(migration::relayout, module)?)?;
     module.add_function(wrap_pyfunction!(spec::check_consistency, module)?)?;

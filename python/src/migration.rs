@@ -47,13 +47,21 @@ pub(crate) fn align_warm_start(
     dense: Vec<(String, ChangeIn<'_>)>,
     tables: BTreeMap<String, KeysIn<'_>>,
     dropped: Vec<String>,
-    is_complete: bool,
+    schema: Option<&Schema>,
 ) -> PyResult<()> {
     let (sources, changes): (Vec<_>, Vec<_>) = dense.into_iter().unzip();
     let dense = sources.into_iter().zip(converted(py, changes)?).collect();
     let tables = tables.into_iter().map(|(name, columns)| (name, indices(&columns))).collect();
-    job.0.get(py)?.job.align_warm_start(Alignment { dense, tables, dropped, is_complete });
+    let schema = schema.map(|schema| schema.0.clone());
+    job.0.get(py)?.job.align_warm_start(Alignment { dense, tables, dropped, schema });
     Ok(())
+}
+
+/// See [`downpour_engine::ModelRecord::note_inputs`].
+#[pyfunction]
+pub(crate) fn note_inputs(py: Python<'_>, job: &Job, schema: &Schema) -> PyResult<()> {
+    let schema = schema.0.clone();
+    job.0.wait(py, move |shared| shared.explain(shared.job.model_record().note_inputs(&schema)))
 }
 
 /// Raises a `UsageError` if the job was trained with another schema.

@@ -13,6 +13,7 @@ import torch.nn.functional as F
 from clusters import JOB, Cluster, Follower, wait_until
 from sklearn import metrics as reference
 from support import psctl
+from test_lifecycle import Undeclared
 from test_serve import call, is_ready, serve
 
 import downpour
@@ -377,11 +378,11 @@ def test_classes_are_checked_through_a_job_without_a_schema(cluster, job, tmp_pa
     def train(source, classes, **options):
         schema = SCHEMA | {"label": [ACTION | {"classes": classes}]}
         with cluster.job("last", shards=1, warm_start=source, fresh=True, **options) as last:
-            last.fit(downpour.models.DeepFM(schema, hidden=[4]), events(64), batch_size=32)
+            last.fit(Undeclared(schema, hidden=[4]), events(64), batch_size=32)
 
-    job.fit(downpour.models.DeepFM(SCHEMA, hidden=[4]), events(64), batch_size=32)
+    job.fit(Undeclared(SCHEMA, hidden=[4]), events(64), batch_size=32)
     with cluster.job("middle", shards=1, warm_start=job.name, fresh=True) as middle:
-        middle.optimizer(downpour.models.DeepFM(SCHEMA, hidden=[4]))
+        middle.optimizer(Undeclared(SCHEMA, hidden=[4]))
         assert middle.schema is None
         middle.save(tmp_path / "checkpoint")
         middle.export(tmp_path / "export", weights_only=True)

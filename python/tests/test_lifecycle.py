@@ -165,6 +165,12 @@ def test_probabilities_are_evaluated_like_their_logits(job, tmp_path, caplog):
         metrics(lambda batch: model(batch) - 9, outputs="probabilities")
 
 
+class Undeclared(downpour.models.DeepFM):
+    """Like most models of users, it does not say which weights belong to which inputs."""
+
+    named_inputs = None
+
+
 KEYS = [{"column": "user"}, {"column": "item"}]
 ACTION = {"column": "action", "objective": "multiclass", "classes": ["skip", "view", "buy"]}
 REVERSED = {"label": [ACTION | {"classes": ACTION["classes"][::-1]}]}
@@ -187,17 +193,17 @@ SALTED = {"key": [KEYS[0], KEYS[1] | {"salt": "other"}]}
 def test_a_warm_start_refuses_another_meaning(cluster, job, change, variables, words):
     schema = {"dim": 2, "key": KEYS, "label": [ACTION]}
     rows = {"user": [1, 2, 3], "item": [4, 5, 6], "action": ACTION["classes"]}
-    job.fit(downpour.models.DeepFM(schema, hidden=[4]), rows, epochs=1)
+    job.fit(Undeclared(schema, hidden=[4]), rows, epochs=1)
     options = {"warm_start": f"job:{job.name}", "warm_start_variables": variables}
     name = f"{job.name}-warm"
     # The second worker has not copied anything itself.
     for worker in (0, 1) if words else ():
         with cluster.job(name, shards=2, worker=worker, **options) as warm:
             with pytest.raises(downpour.UsageError, match=f"schema has changed: .*{words}"):
-                warm.fit(downpour.models.DeepFM(schema | change, hidden=[4]), rows, epochs=1)
+                warm.fit(Undeclared(schema | change, hidden=[4]), rows, epochs=1)
             assert warm.progress == 0
     with cluster.job(name, shards=2, **options) as warm:
         sound = schema if words else schema | change
-        warm.fit(downpour.models.DeepFM(sound, hidden=[4]), rows, epochs=1)
+        warm.fit(Undeclared(sound, hidden=[4]), rows, epochs=1)
         assert warm.progress == 3
     cluster.delete_job(name)

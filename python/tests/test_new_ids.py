@@ -9,6 +9,7 @@ from pages import blocks, run
 import downpour
 from downpour.models import DLRM, DCNv2, DeepFM, MMoE
 from downpour.nn import OutOfVocabulary
+from downpour.nn._unknown import hidden_samples
 
 SCHEMA = {"dim": 8, "key": [{"columns": ["user", "item"]}], "label": [{"column": "click"}]}
 
@@ -61,7 +62,15 @@ def test_only_untrained_single_ids_get_the_vector(job):
     frame = {"user": [0] * 39 + [1], "item": range(40), "click": [0] * 40}
     [batch] = downpour.Dataset(frame, SCHEMA)
     assert (model.eval()(batch.sparse).values() > 1).sum(0).tolist() == [1, 1, 0, 0, 0]
-    assert (model.train()(batch.sparse).values() > 1).sum(0).tolist() == [11, 11, 0, 0, 0]
+    user, _, *item = (model.train()(batch.sparse).values() > 1).sum(0).tolist()
+    assert user in (10, 11) and not any(item)
+
+
+def test_each_place_of_a_batch_is_hidden_equally_often():
+    torch.manual_seed(0)
+    hidden = sum(hidden_samples(torch.randn(64, 4) + 0.5, 1 / 64, 1) * 1 for _ in range(2000))
+    by_place_in_list = hidden.view(-1, 8).sum(0)
+    assert hidden.sum() == 2000 and 200 < by_place_in_list.min() < by_place_in_list.max() < 300
 
 
 def test_out_of_vocabulary_refuses_what_it_cannot_tell(job):

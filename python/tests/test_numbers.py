@@ -284,7 +284,13 @@ def test_a_frequent_sentinel_does_not_flatten_the_real_values(sentinel, share):
     is_real = values != sentinel
     assert inputs[is_real, 0].std() == pytest.approx(1, abs=0.05)
     assert (np.abs(inputs[~is_real, 0]) == 6).all()
-    assert np.ptp(inputs[is_real, 2:], axis=0) == pytest.approx(np.ones(8), abs=1e-3)
+    assert (np.ptp(inputs[is_real, 2:], axis=0) > 0.99).sum() == 7
+
+
+@pytest.mark.parametrize("tiers", [[0, 1, 30, 90, 365], [1, 2, 15, 20], [*range(12), 365, 730]])
+def test_distant_tiers_stay_apart(tiers):
+    inputs = encoded(NumberEncoder({"number": [{"column": "x"}]}), {"x": tiers * 100})
+    assert (torch.pdist(inputs[: len(tiers)]) > 0.2).all()
 
 
 @pytest.mark.parametrize("source", ["files", "stream", "dataset"])

@@ -101,6 +101,18 @@ def test_text_files_and_frames_give_the_same_report(stages, tmp_path):
     assert reports[0] == reports[1] and reports[0]["samples"] == len(frame)
 
 
+def test_the_ids_of_a_catalog_may_have_another_column(stages):
+    def with_skus(frame):
+        return frame.assign(sku="s" + frame["item"].astype(str))
+
+    recommender = downpour.Recommender(stages.retriever, with_skus(ITEMS), id="sku")
+    test, seen = (pd.read_parquet(own) for own in (stages.data.test, stages.data.validation))
+    report = recommender.evaluate(with_skus(test), exclude=with_skus(seen[:1]))
+    assert report == stages.alone.evaluate(test, exclude=seen[:1])
+    with pytest.raises(downpour.DataError, match="has none of the items"):
+        recommender.evaluate(test.assign(sku=test["item"]))
+
+
 def test_bad_input_is_named_and_leaves_no_folder(stages, tmp_path):
     test = pd.read_parquet(stages.data.test)
     with pytest.raises(downpour.DataError, match="device"):

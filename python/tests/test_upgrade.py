@@ -233,6 +233,19 @@ def test_a_warm_start_gives_the_old_results(cluster, stored, name, source):
         assert_close(results(model, stored.directory), stored.facts[name]["results"])
 
 
+@pytest.mark.parametrize("version", [1, 3])
+def test_an_old_ranker_keeps_its_results_with_another_feature(cluster, stored):
+    schema = MODELS["mmoe"]().schema.to_dict()
+    schema["key"].insert(0, {"column": "item", "name": "again", "table": "again"})
+    model = downpour.models.MMoE(schema, experts=2, hidden=(8,), tower=(4,))
+    source = stored.checkpoints / "mmoe"
+    with cluster.job(
+        "next", warm_start=source, warm_start_variables=["model/*", "user", "item"]
+    ) as job:
+        attach(job, model)
+        assert_close(results(model, stored.directory), stored.facts["mmoe"]["results"])
+
+
 def warm_started(cluster, source, model, **options):
     for buffer in model.buffers():
         buffer.zero_()

@@ -119,7 +119,8 @@ pub static DENSE_HOLDER: Property<u64> = Property::plain(DENSE_HOLDER_PROPERTY);
 pub static NETWORK_CHECK: Property<String> = Property::plain(NetworkCheck::PROPERTY);
 /// Whether [`GRAPH`] may be stale. See [`NetworkCheck::STALE_PROPERTY`].
 pub static NETWORK_STALE: Property<String> = Property::plain(NetworkCheck::STALE_PROPERTY);
-/// What the variables meant that a warm start has copied before the job had a schema.
+/// What the variables meant that a warm start has copied, or a model has defined, before the job
+/// had a schema.
 pub static INHERITED_MEANING: Property<InheritedMeaning> = Property::json("inherited-meaning");
 /// The mean number of rows of a list, by which all workers scale the losses that compare them.
 pub static LIST_LENGTH: Property<f64> = Property::plain("list-length");

@@ -10,6 +10,8 @@ _CALIBRATION_FACTOR = 1.5
 _STANDARD_ERRORS = 3
 #: A log loss this much above that of the constant loses to it. An untrained model is just above.
 _ENTROPY_MAX = 1.01
+#: With fewer samples of the rarer label, the normal approximation of chance does not hold.
+_RARE_MIN = 10
 
 
 def _mean_label(section: Mapping[str, Any]) -> float | None:
@@ -43,9 +45,14 @@ def findings(report: Mapping[str, Any], labels: Sequence[str]) -> Iterator[str]:
         counted = section.get("coverage", {}).get("logloss", {})
         rows = counted.get("covered", report["samples"])
         mean = _mean_label(section)
+        if mean is None and entropy and section.get("logloss"):
+            # An entropy of H bits needs a share of at least H**2 / 4 for the rarer label.
+            mean = min(section["logloss"] / entropy / math.log(2), 1.0) ** 2 / 4
         rare = rows if mean is None else rows * min(mean, 1 - mean)
+        if rare < _RARE_MIN:
+            continue
         # The share by which chance changes a count of this size.
-        noise = _STANDARD_ERRORS / math.sqrt(max(rare, 1))
+        noise = _STANDARD_ERRORS / math.sqrt(rare)
         problems = []
         if entropy is not None and entropy > max(_ENTROPY_MAX, 1 + noise / _STANDARD_ERRORS):
             problems.append(f"its log loss is {entropy:.3g} times that of a constant")

@@ -131,7 +131,7 @@ def evaluate(
         _retrieval.warn_below_popularity(model, report, recalls, "evaluated")
         for message in _baseline.findings(report, plain.schema.labels):
             model.native.warn(message)
-            report["warnings"] = [*cast("list[str]", report.get("warnings", [])), message]
+            report["warnings"] = [message, *cast("list[str]", report.get("warnings", []))]
     return report | {"version": version}
 
 

@@ -46,6 +46,7 @@ def evaluate(
         samples=sum(len(query.events) for query in events.queries),
         items=len(events.catalog),
         seen_targets=events.seen_targets,
+        absent_targets=events.absent_targets,
         **metrics(ranker=ranker, **request),
     )
     if ranker is not None:

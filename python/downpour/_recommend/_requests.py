@@ -83,6 +83,7 @@ class Events:
         table: The columns that were read.
         user_columns: Those that a request sends.
         seen_targets: The number of events that were left out because their item is excluded.
+        absent_targets: The number of those whose item is not in the catalog.
     """
 
     def __init__(
@@ -104,13 +105,20 @@ class Events:
         inputs = dict.fromkeys(name for model in models for name, _, _ in model.inputs())
         given = {*self.catalog.column_names, *RETRIEVAL_COLUMNS}
         self.user_columns = [name for name in inputs if name not in given]
-        has_feature = any(feature.name == self._item for feature in schema.features)
-        sharing = schema.sharing_keys_with(self._item) if has_feature else set()
+        # The model may know the items by another column than the catalog's IDs.
+        features = [own.name for own in schema.features if own.name in self.catalog.column_names]
+        self._listed = self._item if self._item in features else next(iter(features), self._item)
+        sharing = schema.sharing_keys_with(self._listed) if features else set()
         self._histories = [name for name in self.user_columns if name in sharing]
         required = [self._item, *self.user_columns, *keep]
         self.table, chosen = self._read("data", data, required)
         self.seen_targets = 0
         self.queries = self._queries(chosen, None if exclude is None else self._seen(exclude))
+        self.absent_targets = sum(query.items.count(-1) for query in self.queries)
+        if self.absent_targets and all(set(query.items) == {-1} for query in self.queries):
+            raise DataError(
+                f"the catalog has none of the items of data; write the IDs in {self._item!r} alike"
+            )
         if not self.queries:
             raise DataError(
                 f"data has no event to predict, after leaving out {self.seen_targets} whose item "
@@ -129,11 +137,12 @@ class Events:
             raise DataError(f"{name} has no rows")
         table = takeable_rows(rows)
         if absent := [column for column in required if column not in table.column_names]:
-            raise DataError(f"{name} lacks the columns {absent}; it has {table.column_names}")
+            raise DataError(f"{name} lacks the columns {absent}; add them, or rename its own")
         if label is not None and schema.spec["label"][0]["column"] not in table.column_names:
             label = None
         targets = read_targets(schema, self._aliases, label, table, len(table))
-        return table, targets.rows[targets.labels > 0].tolist()
+        ids = table[self._item].to_pylist()
+        return table, [row for row in targets.rows[targets.labels > 0].tolist() if _text(ids[row])]
 
     def _positions(self, ids: Iterable[object]) -> list[int]:
         texts = list(map(_text, ids))
@@ -147,7 +156,13 @@ class Events:
         for name in (name for name in self._histories if name in table.column_names):
             for own, value in zip(lists, table[name].to_pylist(), strict=True):
                 own += value if isinstance(value, list) else [value]
-        positions = iter(self._positions(value for own in lists for value in own))
+        values = (value for own in lists for value in own)
+        if self._listed == self._item:
+            positions = iter(self._positions(values))
+        else:
+            listed = map(_text, self.catalog[self._listed].to_pylist())
+            rows = {text: row for row, text in enumerate(listed) if text is not None}
+            positions = (rows.get(_text(value) or "", -1) for value in values)
         return [list(islice(positions, len(own))) for own in lists]
 
     def _users(self, table: pa.Table) -> list[str | None]:

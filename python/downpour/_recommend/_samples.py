@@ -12,7 +12,6 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
-from pyarrow import parquet
 
 from downpour._recommend._requests import RETRIEVAL_COLUMNS, Events
 from downpour.data._schema import Schema
@@ -88,8 +87,11 @@ def _rows(events: Events, columns: Sequence[str], lists: Sequence[_List]) -> pa.
 
 def _ranker_schema(retriever: Schema) -> Schema:
     settings = retriever.to_dict()
-    for name in ("file", "where", "weight", "label", "passthrough", "table"):
+    for name in ("file", "where", "weight", "label", "passthrough", "table", "parallel"):
         settings.pop(name, None)
+    for section in settings.get("key", ()):
+        # The ranker's item is the candidate, and not the last of the history.
+        section.pop("last_of", None)
     # A section's own width is that of a table which may have been imported.
     settings["dim"] = min(settings.get("dim") or _DIM, _DIM)
     settings["number"] = [*settings.get("number", ()), {"columns": list(RETRIEVAL_COLUMNS)}]
@@ -121,6 +123,9 @@ def write(
 
 
 def _write_files(events: Events, folder: Path, columns: list[str], lists: Iterator[_List]) -> int:
+    # A program that only loads a model need not wait for this import.
+    from pyarrow import parquet
+
     first = list(islice(lists, _GROUP_LISTS))
     counts = [0, 0]
     if first:

@@ -29,7 +29,7 @@ from downpour.nn import _migration
 from downpour.nn._inputs import Inputs
 from downpour.nn._migration import STATISTICS, Ready
 from downpour.nn._stamp import Checkpoint, Stamp
-from downpour.nn._unknown import FastWeights
+from downpour.nn._unknown import FastWeights, OutOfVocabulary
 
 #: See `DenseLayout` in crates/engine/src/lifecycle/saved/lift.rs.
 _Stored = Mapping[str, tuple[list[int], bool, list[float] | None]]
@@ -167,6 +167,13 @@ def _fast_weights(root: nn.Module) -> Iterator[tuple[str, FastWeights]]:
             yield _torch_private.uncompiled_path(f"{path}.weight".lstrip(".")), module
 
 
+def added_weights(root: nn.Module, source: _Stored) -> Iterator[Change]:
+    """Yields zeros for the `FastWeights` that the source of a warm start lacks."""
+    for path, module in _fast_weights(root):
+        if variable_name(path) not in source:
+            yield Change.of(variable_name(path), torch.full(module.weight.shape, -1, device="cpu"))
+
+
 def unused_weights(session: Session, root: nn.Module, trains: bool) -> list[int]:
     """Turns off the `FastWeights` in a job that was trained without them.
 
@@ -176,8 +183,11 @@ def unused_weights(session: Session, root: nn.Module, trains: bool) -> list[int]
     unused = []
     for path, module in _fast_weights(root):
         is_missing = bool(stored) and variable_name(path) not in stored
-        # Without a step, another worker may still be defining the variables.
-        module.is_used = not is_missing or (trains and not session.native.trained_steps())
+        # The program itself may have added them. Without a step, a worker may yet define them.
+        is_new = isinstance(module, OutOfVocabulary) or not (
+            is_missing and session.native.trained_steps()
+        )
+        module.is_used = not is_missing or (trains and is_new)
         if not module.is_used:
             unused.append(id(module.weight))
     return unused

@@ -302,6 +302,8 @@ class AttachedModel:
         except UsageError:
             self._require_same_schema()
             raise
+        if self.trains:
+            _warm_start.note_inputs(self.session, root, self.stored_mirror)
         if self.trains and self.embeddings and may_be_trained:
             has_steps = self.session.has_warm_start or self.session.native.trained_steps() > 0
             self._has_trained_weights = has_steps

@@ -17,7 +17,8 @@ from downpour._training._mirror import Mirror
 from downpour._training._session import Session
 from downpour._training._variables import variable_name
 from downpour.data._schema import Schema
-from downpour.nn import NumberEncoder
+from downpour.errors import UsageError
+from downpour.nn import NumberEncoder, OutOfVocabulary
 from downpour.nn._inputs import (
     Columns,
     HasNamedInputs,
@@ -54,8 +55,12 @@ class _Alignment:
         self.tables: dict[str, NDArray[np.int64]] = {}
         self.dropped: list[str] = []
 
-    def add(self, prefix: str, module: nn.Module, old: Inputs, new: Inputs) -> None:
-        """Aligns the weights and the tables of a module that has `named_inputs`."""
+    def add(self, prefix: str, module: nn.Module, old: Inputs, new: Inputs) -> bool:
+        """Aligns a module that has `named_inputs`, unless the source's layers do not fit them.
+
+        They do not if the source has another architecture, or if the module has only a part of the
+        job's schema. Its weights are then matched by name and shape. Returns whether they fit.
+        """
         was, now = _described(module, old), _described(module, new)
         tensors = _tensors(module)
         origins = {path: _origin(module, path, old, new) for path in tensors}
@@ -63,15 +68,20 @@ class _Alignment:
         fits: dict[str, bool] = {}
         for path in now.keys() & tensors.keys():
             length = _rest_lengths(tensors[path].shape, now[path])
-            if length is None:
+            # The program may have replaced a layer of a ready model.
+            if length is None and was.get(path) != now[path]:
                 raise ValueError(
                     f"named_inputs describes more columns than {prefix}{path} has, whose shape is "
                     f"{list(tensors[path].shape)}; list only the inputs that this weight takes"
                 )
             shape = self._source.shapes.get(variable_name(f"{prefix}{origins[path]}"))
-            if shape is not None and (origin := origins[path]) in was:
+            if length is not None and shape is not None and (origin := origins[path]) in was:
                 fits[path] = _fits(_rest_lengths(shape, was[origin]), length)
-        layers = [is_fit for path, is_fit in fits.items() if path not in statistics]
+        if not all(fits.values()):
+            return False
+        has_layers = bool(fits.keys() - statistics.keys())
+        if has_layers:
+            self._require_same_norms(prefix, module, old.schema, new.schema)
         for path, tensor in tensors.items():
             name, origin = variable_name(prefix + path), origins[path]
             before = was.get(origin or "")
@@ -81,14 +91,28 @@ class _Alignment:
             stored = variable_name(f"{prefix}{origin}")
             if origin == path and before == after:
                 continue
-            # A source of another architecture may have layers of the same names.
-            is_fit = fits.get(path, after is None) and (all(layers) or path in statistics)
-            if is_fit and stored in self._source.shapes:
+            if stored in self._source.shapes and (after is None or path in fits):
                 self.dense[name] = stored, self._change(name, tensor, stored, before, after)
             else:
                 self.dense.pop(name, None)
                 self.dropped.append(name)
-        self._add_tables(module, old, new, is_same_model=bool(layers) and all(layers))
+        self._add_tables(module, old, new, is_same_model=has_layers)
+        return True
+
+    def _require_same_norms(self, prefix: str, module: nn.Module, old: Schema, new: Schema) -> None:
+        """The labels decide whether a ready model has batch norms by default."""
+        stored = (name for name in self._source.shapes if name.startswith(variable_name(prefix)))
+        had, has = (
+            any(name.endswith(".running_weight") for name in names)
+            for names in (stored, _tensors(module))
+        )
+        regressions = {"regression" in own.objectives.values() for own in (old, new)}
+        if had != has and len(regressions) > 1:
+            raise UsageError(
+                f"the source of the warm start has {'' if had else 'no '}batch norms, but with "
+                "these labels the model does not agree, so its weights would compute something "
+                f"else; build it with batch_norm={had}"
+            )
 
     def _change(
         self, name: str, tensor: Tensor, stored: str, before: Columns | None, after: Columns | None
@@ -148,13 +172,26 @@ def _statistics(module: nn.Module) -> dict[str, NumberEncoder]:
 
 
 def _described(module: nn.Module, inputs: Inputs) -> dict[str, Columns]:
-    """Returns the module's `named_inputs`, with the statistics of its encoders."""
+    """Returns the module's `named_inputs`, with the weights of its `downpour.nn` modules."""
     assert isinstance(module, HasNamedInputs)
     described: dict[str, Columns] = {}
     for path, encoder in _statistics(module).items():
         names = None if encoder.names == encoder.schema.numbers else encoder.names
         described[path] = (inputs.raw_numbers(names), None)
+    for path, child in module.named_modules():
+        if isinstance(child, OutOfVocabulary):
+            described[f"{path}.weight"] = _wrapped_features(child, own_inputs(module), inputs)
     return described | dict(module.named_inputs(inputs))
+
+
+def _wrapped_features(module: OutOfVocabulary, own: Inputs, inputs: Inputs) -> list[Input]:
+    if (names := getattr(module.embeddings, "output_names", None)) is None:
+        [table] = table_widths(module)
+        sharing = {feature.name for feature in inputs.schema.features if feature.table == table}
+        return [one._replace(name=table) for one in inputs.features(sharing)[:1]]
+    if names == [one.name for one in own.features()]:
+        return inputs.features()
+    return [one for name in names for one in inputs.features([name])]
 
 
 def _origin(module: nn.Module, path: str, old: Inputs, new: Inputs) -> str | None:
@@ -210,8 +247,28 @@ def _declaring(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
     """Yields the modules that have `named_inputs`, each with the prefix of its paths."""
     for path, child in module.named_modules():
         # The wrapper of `torch.compile` forwards attributes, but its class has no such method.
-        if hasattr(type(child), "named_inputs"):
+        if getattr(type(child), "named_inputs", None) is not None:
             yield f"{path}." if path else "", child
+
+
+def _describes_all(modules: Mapping[str, nn.Module], mirror: Mirror) -> bool:
+    """Returns whether each weight is in one of the modules, and no subclass has added to those."""
+
+    def is_declared(module: nn.Module) -> bool:
+        classes = (vars(own) for own in type(module).__mro__)
+        return "named_inputs" in next(
+            own for own in classes if {"named_inputs", "forward"} & {*own}
+        )
+
+    starts = tuple(variable_name(prefix) for prefix, own in modules.items() if is_declared(own))
+    return bool(starts) and all(weight.name.startswith(starts) for weight in mirror.parameters)
+
+
+def note_inputs(session: Session, root: nn.Module, mirror: Mirror) -> None:
+    """Lets later warm starts align a job that has no schema, as when no loader trains it."""
+    modules = dict(_declaring(root))
+    if _describes_all(modules, mirror):
+        _native.note_inputs(session.native, own_inputs(next(iter(modules.values()))).schema.native)
 
 
 def align(session: Session, root: nn.Module, mirror: Mirror) -> None:
@@ -230,14 +287,17 @@ def align(session: Session, root: nn.Module, mirror: Mirror) -> None:
     shapes |= {name: change.shape for name, change in lifts.items()}
     alignment = _Alignment(_Source(shapes, widths, lifts))
     # The declaration of an inner module is the more exact one, so it comes last.
-    for prefix, inputs in old.items():
-        alignment.add(prefix, modules[prefix], inputs, own[prefix])
-    starts = tuple(variable_name(prefix) for prefix in old)
-    is_complete = all(weight.name.startswith(starts) for weight in mirror.parameters) and all(
-        inputs.schema.spec.get("parallel") == own[prefix].schema.spec.get("parallel")
-        for prefix, inputs in old.items()
+    aligned = {
+        key: modules[key] for key in old if alignment.add(key, modules[key], old[key], own[key])
+    }
+    # Nothing converts a unit of time, so the first loop has to compare those.
+    is_complete = _describes_all(aligned, mirror) and all(
+        old[key].schema.spec.get("parallel") == own[key].schema.spec.get("parallel") for key in old
     )
+    if any(weight.name in dense for weight in mirror.parameters):
+        # A pattern that selects all variables must not fail for those that a release has added.
+        for change in _migration.added_weights(root, dense):
+            alignment.dense[change.name] = change.name, change
     changes = list(alignment.dense.values())
-    _native.align_warm_start(
-        session.native, changes, alignment.tables, alignment.dropped, bool(old) and is_complete
-    )
+    result = next(iter(own.values())).schema.native if is_complete else None
+    _native.align_warm_start(session.native, changes, alignment.tables, alignment.dropped, result)

@@ -84,7 +84,7 @@ class DLRM(Ranker):
         dense = []
         if inputs.schema.numbers:
             dense = [Input("bottom", "", features[0].width if features else self.dim)]
-        if self.bottom is not None and dense:
+        if isinstance(self.bottom, torch.nn.Sequential) and dense:
             named["bottom.0.weight"] = inputs.numbers()
             # The last linear layer is followed by its activation and its dropout.
             last = f"bottom.{len(self.bottom) - 3}"

@@ -119,9 +119,11 @@ def all_features(inputs: Inputs) -> list[Input]:
 
 
 def named_mlp(
-    path: str, layers: nn.Sequential, inputs: list[Input] | None, outputs: list[Input] | None
+    path: str, layers: nn.Module, inputs: list[Input] | None, outputs: list[Input] | None
 ) -> dict[str, Columns]:
     """Names the columns of an MLP's first layer, and the rows of its last."""
+    if not isinstance(layers, nn.Sequential):
+        return {}
     last = f"{path}.{len(layers) - 1}"
     named: dict[str, Columns] = {} if inputs is None else {f"{path}.0.weight": inputs}
     if outputs is not None:

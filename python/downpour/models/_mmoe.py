@@ -73,7 +73,6 @@ class MMoE(Ranker):
         named = self._named_encoding(inputs, features)
         named |= {f"experts.{index}.0.weight": encoded for index in range(len(self.experts))}
         tower = self.towers[0]
-        assert isinstance(tower, nn.Sequential)
         for index, label in enumerate(inputs.schema.labels):
             named[f"gates.{index}.weight"] = encoded
             named |= named_mlp(f"towers.{index}", tower, None, inputs.outputs([label]))

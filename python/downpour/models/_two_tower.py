@@ -100,6 +100,8 @@ class Tower(ReadyModule):
         named: dict[str, Columns] = {STATISTICS: (inputs.raw_numbers(names), None)}
         if self._has_mlp:
             named["mlp.0.weight"] = inputs.features(names) + inputs.numbers(names)
+        elif len(self.mlp):
+            named["mlp.0.weight"] = [own._replace(name="") for own in inputs.features(names)[:1]]
         return named
 
     def forward(self, batch: Batch) -> Tensor:

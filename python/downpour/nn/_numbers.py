@@ -28,6 +28,8 @@ _WATCHED_ROWS_MAX = 1 << 14
 #: distance from the others is more than `_SENTINEL_GAP` times the range of those.
 _SENTINELS_MAX = 3
 _SENTINEL_GAP = 10
+#: The same if there are no more others than pieces. Tiers such as 1, 7 and 365 are all real.
+_TIER_GAP = 500
 #: The fewest of the other values that differ from their most frequent one.
 _SPREAD_MIN = 8
 #: The share of the values at each end that the statistics treat as outliers. It is at least one.
@@ -283,22 +285,34 @@ def unencoded_statistics(count: int, factor: float) -> Tensor:
 
 def _statistics(values: NDArray[np.float64], rows: int) -> NDArray[np.float64]:
     """Returns a row of `NumberEncoder.statistics` for the values of one number."""
-    every = np.sort(values).clip(-_STATISTIC_MAX, _STATISTIC_MAX)
+    every = _trimmed(np.sort(values).clip(-_STATISTIC_MAX, _STATISTIC_MAX))
     values = _without_sentinels(every)
-    if len(values) > 2:
-        trimmed = max(1, int(_TRIMMED * len(values)))
-        values = values.clip(values[trimmed], values[-1 - trimmed])
+    if len(values) < len(every):
+        values = _trimmed(values)
     mean = values.mean() if len(values) else 0.0
     is_constant = not len(values) or values[0] == values[-1]
-    # Without a spread, only the schema's unit says how far later values may differ.
-    edges = mean + np.array(_PIECES_OF_NORMAL) if is_constant else _edges(values)
+    if is_constant:
+        # Without a spread, only the schema's unit says how far later values may differ.
+        edges = mean + np.array(_PIECES_OF_NORMAL)
+    else:
+        # The sentinels at each end get a piece of their own.
+        below, above = every[:1][every[:1] < values[0]], every[-1:][every[-1:] > values[-1]]
+        edges = np.concatenate([below, _edges(values, PIECES - len(below) - len(above)), above])
     scale = 1.0 if is_constant else min(1 / values.std(), _STATISTIC_MAX)
     widths = np.diff(edges)
     slopes = np.where(widths > 0, 1 / widths.clip(min=1 / _STATISTIC_MAX), 0)
-    typical = every.clip(values[0], values[-1])[:, None] if len(values) else mean
+    typical = every[:, None] if len(values) else mean
     offsets = np.atleast_2d((typical - edges[:-1]) * slopes).clip(0, 1).mean(0)
     marker = _UNVARIED if is_constant and rows >= _ROWS_MIN else rows
     return np.concatenate([[marker, mean, scale], edges[:-1], slopes, offsets])
+
+
+def _trimmed(ascending: NDArray[np.float64]) -> NDArray[np.float64]:
+    if len(ascending) <= 2:
+        return ascending
+    count = max(1, int(_TRIMMED * len(ascending)))
+    clipped: NDArray[np.float64] = ascending.clip(ascending[count], ascending[-1 - count])
+    return clipped
 
 
 def _without_sentinels(ascending: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -311,22 +325,22 @@ def _without_sentinels(ascending: NDArray[np.float64]) -> NDArray[np.float64]:
         own = counts[low : low + len(kept)]
         if len(kept) < 2 or own.sum() - own.max() < _SPREAD_MIN + 2 * _TRIMMED * own.sum():
             continue
-        gap = _SENTINEL_GAP * (kept[-1] - kept[0])
+        gap = (_SENTINEL_GAP if len(kept) > PIECES else _TIER_GAP) * (kept[-1] - kept[0])
         is_low_apart = not low or kept[0] - distinct[low - 1] > gap
         if is_low_apart and (not high or distinct[-high] - kept[-1] > gap):
             return np.repeat(kept, own)
     return ascending
 
 
-def _edges(ascending: NDArray[np.float64]) -> NDArray[np.float64]:
+def _edges(ascending: NDArray[np.float64], pieces: int) -> NDArray[np.float64]:
     """Returns the ends of the pieces. A frequent value, such as 0, takes at most one of them."""
     distinct, counts = np.unique(ascending, return_counts=True)
     edges = [distinct[0]]
     start = 1
-    for remaining in range(PIECES, 1, -1):
+    for remaining in range(pieces, 1, -1):
         if start == len(distinct):
             break
         totals = counts[start:].cumsum()
         start += int(np.searchsorted(totals, totals[-1] / remaining)) + 1
         edges.append(distinct[start - 1])
-    return np.array(edges + [distinct[-1]] * (PIECES + 1 - len(edges)))
+    return np.array(edges + [distinct[-1]] * (pieces + 1 - len(edges)))

@@ -21,6 +21,7 @@ _TRAINED_MIN = 0.065
 _HIDDEN_MAX = 0.25
 #: The default for each feature is at most this.
 ID_DROPOUT_MAX = 1 / 32
+_PROBES = 24
 #: Smaller batches hide nothing. They come from streams, which meet new IDs all the time.
 _BATCH_SIZE_MIN = 32
 #: With more, the vectors follow the noise of their few samples. With less, a run of a hundred
@@ -32,11 +33,15 @@ _SPEED_BEFORE_NORM = 5.0
 def hidden_samples(rows: Tensor, share: Tensor | float, features: int) -> Tensor:
     """Marks a share of the samples for each feature, rounded up, with shape `[batch, features]`.
 
-    Batches are shuffled, so their positions are as good as a random choice. Unlike that, they give
-    the same result on every device, under `torch.compile` and after a resume.
+    They are consecutive, from a place that the signs of some of the `[batch, width]` rows select. A
+    fixed place would prefer the positives of lists that begin with one. A random one would differ
+    between devices, under `torch.compile` and after a resume.
     """
-    size = len(rows)
-    starts = torch.arange(features, device=rows.device) * size // features
+    size, width = rows.shape
+    probes = torch.arange(1, _PROBES + 1, device=rows.device)
+    signs = rows.detach()[(probes * size - 1) // _PROBES, probes % width] > 0
+    first = (signs * (probes**3 * 40503 % 65521)).sum()
+    starts = first + torch.arange(features, device=rows.device) * size // features
     return (torch.arange(size, device=rows.device).unsqueeze(1) - starts) % size < share * size
 
 

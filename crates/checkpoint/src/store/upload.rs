@@ -134,7 +134,8 @@ impl Store {
                 Ok(_) | Err(Error::Size { .. }) => return Err(exists),
                 // S3 reports a conflict with any other request in the same way.
                 Err(Error::Missing(_)) => tokio::time::sleep(CONFLICT_PAUSE * conflicts).await,
-                Err(error) => return Err(error),
+                Err(error) if attempts.are_several() => return Err(error),
+                Err(_) => return Err(exists),
             }
         }
         let source = io::Error::other("other requests keep conflicting with its creation");

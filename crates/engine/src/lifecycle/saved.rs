@@ -137,8 +137,8 @@ pub struct SavedModel {
     /// The variables as they are stored, before any of the `lifts`.
     stored: BTreeMap<String, SavedVariable>,
     lifts: BTreeMap<String, Lift>,
-    /// See [`Alignment::is_complete`].
-    pub(super) is_aligned: bool,
+    /// See [`Alignment::schema`].
+    pub(super) aligned_to: Option<downpour_features::Schema>,
     /// Protects a checkpoint from the first read on.
     reference: OnceLock<Reference>,
 }

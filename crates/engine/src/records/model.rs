@@ -8,6 +8,7 @@ use downpour_core::setting::Setting;
 use downpour_data::DataCheck;
 use downpour_features::Schema;
 use downpour_model::graph::Graph;
+use downpour_model::inherited::InheritedMeaning;
 use downpour_model::properties::{
     DESCRIPTION, GRAPH, INHERITED_MEANING, LIST_LENGTH, NETWORK_CHECK, NETWORK_STALE, WITHDRAWN,
 };
@@ -126,14 +127,35 @@ impl ModelRecord {
         Err(Error::usage(format!(
             "{} has copied variables from {} by their names and shapes, but the schema has \
              changed: {}. Use the source's settings, or start again with {}, and in {} exclude the \
-             variables that now mean something else, or name those to take. A Python model can \
-             declare `named_inputs` instead",
+             variables that now mean something else, or name those to take. For inputs that \
+             have moved, a Python model of your own can declare `named_inputs`",
             self.subject,
             inherited.source,
             changes.join("; "),
             Setting::Fresh,
             Setting::WarmStartVariables
         )))
+    }
+
+    /// Records the order of a model's inputs for warm starts, unless the job has a schema. Unlike a
+    /// stored schema, that restricts no loop.
+    ///
+    /// # Errors
+    /// Fails if the coordinators are unreachable.
+    pub fn note_inputs(&self, schema: &Schema) -> Result<()> {
+        if self.model()?.schema.is_none() {
+            self.properties().update(INHERITED_MEANING, |meaning| {
+                meaning.get_or_insert_with(|| InheritedMeaning {
+                    source: self.subject.clone(),
+                    model: ModelSpec::new(None, Some(schema.clone())),
+                    tables: Vec::new(),
+                    has_dense: false,
+                    overlap: false,
+                });
+                Ok(())
+            })?;
+        }
+        Ok(())
     }
 
     /// Checks `model` like [`Self::check_model`] and stores it, in one atomic step.

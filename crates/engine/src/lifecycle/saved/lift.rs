@@ -6,6 +6,7 @@ use downpour_checkpoint::migration::DenseChange;
 use downpour_core::hash::salt;
 use downpour_core::model::init::{Init, Initializer, NormalSamples};
 use downpour_core::model::optimizer::{OptimizerSpec, Rule};
+use downpour_features::Schema;
 use downpour_model::ModelSpec;
 
 use super::{Piece, SavedModel, SavedVariable, Storage, VariableShape};
@@ -36,8 +37,8 @@ pub struct Alignment {
     pub tables: BTreeMap<String, Vec<Option<usize>>>,
     /// The saved variables whose names mean something else in the model.
     pub dropped: Vec<String>,
-    /// Whether all dense variables then have the meaning that the model's schema gives them.
-    pub is_complete: bool,
+    /// The model's schema, if all dense variables then have the meaning that it gives them.
+    pub schema: Option<Schema>,
 }
 
 /// How a variable of a [`SavedModel`] is computed from what is stored.
@@ -89,7 +90,7 @@ impl SavedModel {
     /// Makes [`SavedModel::variables`] and every read show the model as `alignment` changes it.
     pub(in crate::lifecycle) fn lift(&mut self, alignment: &Alignment) {
         self.variables.retain(|name, _| !alignment.dropped.contains(name));
-        self.is_aligned = alignment.is_complete;
+        self.aligned_to.clone_from(&alignment.schema);
         for (source, change) in &alignment.dense {
             let shape = VariableShape::Dense(change.shape.clone());
             let (saved, stored) = match self.stored.get(source) {

@@ -120,7 +120,7 @@ impl Cluster {
             variables,
             storage: Storage::Export(export.into()),
             lifts: BTreeMap::new(),
-            is_aligned: false,
+            aligned_to: None,
             reference: Default::default(),
         })
     }
@@ -142,7 +142,7 @@ impl Cluster {
             variables,
             storage,
             lifts: BTreeMap::new(),
-            is_aligned: false,
+            aligned_to: None,
             reference: Default::default(),
         })
     }

@@ -77,7 +77,7 @@ impl Plan {
             source: source.name().into(),
             model: source.model().clone(),
             tables: tables.filter(|name| self.taken.contains_key(name)).collect(),
-            has_dense: !has_chosen && !source.is_aligned && taken().next().is_some(),
+            has_dense: !has_chosen && taken().next().is_some(),
             overlap: !taken().all(Mapping::is_identity),
         };
         if source.model().schema.is_none() {
@@ -86,6 +86,14 @@ impl Plan {
             meaning.tables.retain(|name| earlier.tables.contains(name));
             meaning.has_dense &= earlier.has_dense;
             meaning.overlap |= earlier.overlap;
+        }
+        if let Some(schema) = &source.aligned_to {
+            // Other keys for a table remain to be reported, against the source's schema.
+            let aligned = ModelSpec::new(None, Some(schema.clone()));
+            let has_dense = std::mem::take(&mut meaning.has_dense);
+            if meaning.changes(&aligned).is_empty() {
+                meaning = InheritedMeaning { model: aligned, has_dense, overlap: false, ..meaning };
+            }
         }
         Some(meaning)
     }
