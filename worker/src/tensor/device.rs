@@ -53,7 +53,8 @@ impl Choice {
     /// because LibTorch checks for CUDA only once.
     ///
     /// # Errors
-    /// Fails if a GPU was requested or assigned, and CUDA cannot be loaded or the GPU does not exist.
+    /// Fails if a GPU was requested or assigned, and CUDA cannot be loaded or the GPU does not
+    /// exist.
     pub fn device(self) -> Result<Device> {
         match self {
             Choice::Cpu => Ok(Device::Cpu),

@@ -515,7 +515,8 @@ impl Record<'_> {
     }
 }
 
-/// Returns false for the errors of authentication that are outages. librdkafka has one code for all.
+/// Returns false for the errors of authentication that are outages. librdkafka has one code for
+/// all.
 fn is_refusal(cause: &str) -> bool {
     // The report has only the body of the provider's answer. These are the errors of RFC 6749 5.2,
     // and the words of other pages with the status 401 or 403.
