@@ -27,7 +27,7 @@ static REGISTRY: LazyLock<String> = LazyLock::new(|| {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map(|line| line.unwrap());
             let request = Vec::from_iter(lines.take_while(|line| !line.is_empty())).join(" ");
-            let path = request.split(' ').nth(1).unwrap();
+            let path = request.split(' ').nth(1).unwrap().trim_end_matches("?deleted=true");
             let (status, body) = match TOPIC.0.get(path) {
                 _ if !request.contains("Basic bWU6c2UvY3JldA==") => (401, String::new()),
                 Some(entry) => (200, entry.to_string()),
