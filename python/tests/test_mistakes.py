@@ -360,3 +360,17 @@ def test_a_buffer_that_all_workers_set_changes_once(cluster, job, tmp_path, call
         model.temperature += 1
         train(model, optimizers[0], [batch])
     assert model.temperature == 5.75
+
+
+@pytest.mark.parametrize("user", [3_609_194_402_293_569_455, 2**64 - 5])
+def test_an_id_as_large_as_a_hash_is_not_taken_for_a_key(job, user):
+    schema = {"dim": 2, "key": [{"column": "user"}], "label": [{"column": "click"}]}
+    rows = {"user": np.array([user, user - 1], np.uint64), "click": [0, 1]}
+    job.fit(downpour.models.DCNv2(schema), rows, epochs=1)
+    table = job.table("user")
+    for call in (table.read, lambda ids: table.write(ids, [[1, 2]])):
+        with pytest.raises(ValueError, match="hash_ids"):
+            call([user])
+    keys, stored = table.to_numpy()
+    assert len(keys) == 2 and (table.read(keys) == stored).all()
+    assert table.read(downpour.hash_ids("user", [user, 5])).shape == (2, 2)

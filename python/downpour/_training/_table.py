@@ -7,7 +7,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from downpour._base import _check
 from downpour._training._session import Session
-from downpour.data._keys import Ids, Keys, checked_rows, to_keys
+from downpour.data._keys import Ids, Keys, checked_rows, integer_keys, to_keys
 from downpour.nn._batch_rows import Request
 
 
@@ -44,13 +44,20 @@ class Table:
 
     def _keys(self, ids: Ids) -> Keys:
         keys = to_keys(ids, self.name, "ids")
-        self._session.key_kinds.check(self.name, keys, "ids")
+        kinds = self._session.key_kinds
+        kinds.check(self.name, keys, "ids")
+        if integer_keys(ids, "ids") is not None:
+            kinds.check_stored(self.name, keys.ravel(), self._session.native.missing_keys)
         return keys
 
     def read(self, ids: Ids) -> NDArray[np.float32]:
         """Returns the rows of `ids`, with shape `[*ids.shape, dim]`. Creates no rows.
 
         An ID that was never trained or written has its initial value.
+
+        Raises:
+            ValueError: The schema hashes this table's IDs, and `ids` has integers that have not
+                gone through `hash_ids`.
         """
         keys = self._keys(ids)
         request = Request.of(self.name, keys.ravel())

@@ -4,7 +4,7 @@ import datetime
 import decimal
 import numbers
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Any, TypeGuard, cast
 
@@ -21,6 +21,8 @@ Keys = NDArray[np.int64]
 Ids = ArrayLike | Sequence[object]
 
 _EXPECTED = "integers or strings"
+#: The most integers of a call that are looked up both as keys and as IDs.
+_PROBED_MAX = 256
 
 #: The tables for which this process has called `hash_ids`. An export must hash their IDs too.
 HASHED_TABLES: set[str] = set()
@@ -225,6 +227,21 @@ class KeyKinds:
             if table in self._hashed:
                 raise self._conflict(table, argument)
             self._plain.add(table)
+
+    def check_stored(self, table: str, keys: Keys, missing: Callable[[str, Keys], Keys]) -> None:
+        """Detects IDs that are as large as hashes: they have no row, but their hashes do.
+
+        Args:
+            missing: Returns those of the distinct keys that have no row in a table.
+        """
+        if table not in self._hashed:
+            return
+        probed = np.unique(keys[:: len(keys) // _PROBED_MAX + 1])
+        if len(absent := missing(table, probed[probed != _native.PADDING])):
+            texts = map(str, {*absent.tolist(), *absent.view(np.uint64).tolist()})
+            hashes = np.unique(_hash(table, list(texts), "ids"))
+            if len(missing(table, hashes)) < len(hashes):
+                raise self._conflict(table, "ids")
 
     @staticmethod
     def _conflict(table: str, argument: str) -> ValueError:
