@@ -1,6 +1,7 @@
 //! Starts and runs the server.
 
 use std::io;
+use std::net::SocketAddrV4;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,7 +91,11 @@ pub async fn run_on(
     node: Node,
 ) -> anyhow::Result<()> {
     let address = match &config.common.advertise {
-        Some(address) => address.clone(),
+        // A manifest puts a pod's IP in brackets, because it does not know the family.
+        Some(address) => match address.replace(['[', ']'], "").parse::<SocketAddrV4>() {
+            Ok(address) => address.to_string(),
+            Err(_) => address.clone(),
+        },
         None => {
             let bound = listener.local_addr().context("cannot read the listen address")?;
             ensure!(

@@ -1,7 +1,7 @@
 //! Binds a TCP port, with errors that name the flag to change.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::net::TcpListener;
 
@@ -40,16 +40,22 @@ pub enum Error {
 }
 
 /// Listens on `address` (`host:port`). `flag` names the option that set it, without leading dashes,
-/// for error messages. Non-loopback addresses require `insecure`.
+/// for error messages. Non-loopback addresses require `insecure`. The host `[::]` stands for all
+/// addresses of both families, or of IPv4 on a machine without IPv6.
 pub async fn bind(flag: &'static str, address: &str, insecure: bool) -> Result<TcpListener, Error> {
     let failed = |source: io::Error| match source.kind() {
         io::ErrorKind::AddrInUse => Error::InUse { address: address.to_owned(), flag },
         _ => Error::Other { address: address.to_owned(), flag, source },
     };
-    let resolved: Vec<SocketAddr> =
+    let mut resolved: Vec<SocketAddr> =
         tokio::net::lookup_host(address).await.map_err(failed)?.collect();
     if !insecure && resolved.iter().any(|address| !address.ip().is_loopback()) {
         return Err(Error::NotLoopback { address: address.to_owned(), flag });
+    }
+    if let [only] = resolved[..]
+        && only.ip() == Ipv6Addr::UNSPECIFIED
+    {
+        resolved.push((Ipv4Addr::UNSPECIFIED, only.port()).into());
     }
     TcpListener::bind(resolved.as_slice()).await.map_err(failed)
 }
@@ -73,5 +79,12 @@ mod tests {
         let error = bind("http", "0.0.0.0:0", false).await.expect_err("rejected");
         assert!(error.to_string().contains("--insecure"), "{error}");
         bind("http", "0.0.0.0:0", true).await.expect("allowed");
+    }
+
+    #[tokio::test]
+    async fn the_wildcard_of_ipv6_also_accepts_ipv4() {
+        let listener = bind("listen", "[::]:0", true).await.expect("any family");
+        let port = listener.local_addr().expect("bound").port();
+        tokio::net::TcpStream::connect(("127.0.0.1", port)).await.expect("accepted");
     }
 }

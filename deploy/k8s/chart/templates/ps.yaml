@@ -86,7 +86,7 @@ spec:
                 fieldRef:
                   fieldPath: status.podIP
             - name: DOWNPOUR_ADVERTISE
-              value: $(POD_IP):7170
+              value: "[$(POD_IP)]:7170"
             # Kubernetes 1.35 and later copy the node's zone label to the pod. On older versions the
             # value is empty, and replicas are not spread across zones.
             - name: DOWNPOUR_ZONE
