@@ -301,9 +301,10 @@ class Run:
         """Counts a failure for the current batch. Returns whether the loop should start again."""
         if not may_be_caused_by_batch(error):
             return False
-        counted = self._step.require_job().report_failure()
         # The ranks of a group cannot leave a step on their own, and CUDA does not recover.
-        if counted is None or self._group is not None or "CUDA error" in str(error):
+        can_retry = self._group is None and "CUDA error" not in str(error)
+        counted = self._step.require_job().report_failure(can_retry)
+        if counted is None or not can_retry:
             return False
         self._step.discard()
         # A stream's worker may run unattended, so it retries instead of exiting.

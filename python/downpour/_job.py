@@ -519,7 +519,9 @@ class Job:
         evaluate = None
         if validation is not None:
             # A list that fits into a training batch must fit into one of the validation too.
-            size = max(_evaluate.BATCH_SIZE, batch_size if "group" in resolved.spec else 0)
+            size = max(
+                _evaluate.batch_size(resolved), batch_size if "group" in resolved.spec else 0
+            )
             load = partial(self.loader, schema=resolved, batch_size=size, train=False)
             trained_on = None if isinstance(data, Stream) else data
             evaluate = _evaluate.validator(self._worker, validation, trained_on, load)
@@ -584,7 +586,7 @@ class Job:
         exclude: Data | ArrayLike | None = None,
         item_feature: str | None = None,
         shared: bool | str = False,
-        batch_size: int = _evaluate.BATCH_SIZE,
+        batch_size: int | None = None,
         progress: bool | None = None,
     ) -> Report:
         """Scores the model on all of `data`, in evaluation mode and without creating rows.
@@ -619,6 +621,7 @@ class Job:
             shared: Whether to divide the rows among all workers that make this call at the same
                 time. Each gets the metrics of all rows. Rankings and slices are not divided. With
                 `predict`, pass a name for that function. Only calls with this name share rows.
+            batch_size: Default: 4,096, or fewer for long histories and wide embeddings.
 
         The other arguments are those of `loader`.
 
@@ -643,8 +646,9 @@ class Job:
                 'function a name, as in shared="logits"'
             )
         slicing = Slicing.checked(slices, unseen)
-        if slicing and (resolved := self.schema if schema is None else Schema(schema)):
-            schema = slicing.extend(resolved)
+        resolved = self.schema if schema is None else Schema(schema)
+        schema = slicing.extend(resolved) if slicing and resolved else resolved
+        batch_size = _evaluate.batch_size(resolved) if batch_size is None else batch_size
         loader = self.loader(data, schema, batch_size, train=False, progress=progress)
         model.network.check_if_trained()
         retrieval = _retrieval.Options(items, exclude, item_feature)

@@ -11,7 +11,6 @@ sample's class. `accuracy`, `auc`, `average_precision`, `log_loss`, `macro_f1` a
 
 import math
 import warnings
-from collections.abc import Sequence
 from typing import NamedTuple, TypedDict
 
 import numpy as np
@@ -243,36 +242,28 @@ def _at_k(metric: str, scores: ArrayLike, labels: ArrayLike, k: int, users: Ids 
         users = np.arange(len(scores)).repeat(scores.shape[1])
         scores = scores.ravel()
         labels = labels.ravel()
-    value = rank_by_user(scores, labels, users, [k]).values[f"{metric}@{k}"]
+    scores = _column("scores", scores)
+    ranking = _native.Ranking([k])
+    rank_lists(ranking, scores, _column("labels", labels, len(scores)), _users(users, len(scores)))
+    value = ranking.by_name()[f"{metric}@{k}"]
     if value is None:
         message = f"{metric} is undefined, because no user has a relevant item"
         warnings.warn(message, RuntimeWarning, stacklevel=3)
     return math.nan if value is None else value
 
 
-def rank_by_user(
-    scores: ArrayLike, labels: ArrayLike, users: Ids, cutoffs: Sequence[int], unit: str = "users"
-) -> "_Ranked":
+def rank_lists(
+    ranking: _native.Ranking, scores: NDArray[np.float32], grades: NDArray[np.float32], owners: Keys
+) -> None:
     # `Job.evaluate` shares this. A docstring would put it into the API reference.
-    scores = _column("scores", scores)
-    labels = _column("labels", labels, len(scores))
-    users = _users(users, len(scores))
-    known = np.flatnonzero(~np.isnan(labels))
+    known = np.flatnonzero(~np.isnan(grades))
     if np.isnan(scores[known]).any():
         raise ValueError("scores has a value that is NaN")
-    if np.isposinf(labels).any():
+    if np.isposinf(grades).any():
         raise ValueError("labels has a value that is not finite")
-    return ranking_report(rank_lists(scores[known], labels[known], users[known], cutoffs), unit)
-
-
-def rank_lists(
-    scores: NDArray[np.float32], grades: NDArray[np.float32], owners: Keys, cutoffs: Sequence[int]
-) -> _native.Ranking:
-    order = owners.argsort()
-    ranking = _native.Ranking(cutoffs)
-    for rows in np.split(order, np.flatnonzero(np.diff(owners[order])) + 1):
-        ranking.add(scores[rows], grades[rows])
-    return ranking
+    order = known[owners[known].argsort()]
+    _, lengths = np.unique(owners[order], return_counts=True)
+    ranking.add_lists(scores[order], grades[order], lengths)
 
 
 class _Coverage(TypedDict, total=False):

@@ -131,6 +131,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<metrics::Coverage>()?;
     module.add_class::<metrics::Ranking>()?;
     module.add_class::<metrics::Search>()?;
+    module.add_class::<metrics::Slices>()?;
     module.add_function(wrap_pyfunction!(spec::item_set_tables, module)?)?;
     module.add_class::<plain::PlainReader>()?;
     module.add_class::<plain::PlainRows>()?;

@@ -18,6 +18,7 @@ use crate::data::Schema;
 use crate::error::usage;
 use crate::events::{Event, Loaded, LoopEnd, ValidationDue};
 use crate::job::{ComputationIn, Job, Shared, to_computation};
+use crate::metrics::Slices;
 use crate::spec::Json;
 use crate::wait::{Local, wait, wait_polling};
 
@@ -396,15 +397,27 @@ impl Loop {
         })
     }
 
-    /// Adds the model's outputs for the current batch of an evaluation to its metrics.
-    fn score(&self, py: Python<'_>, outputs: FloatsIn<'_>, kinds: Vec<String>) -> PyResult<()> {
+    /// Adds the model's outputs for the current batch of an evaluation to its metrics, and to those
+    /// of `slices`, for which each row has a code in each column.
+    fn score(
+        &self,
+        py: Python<'_>,
+        outputs: FloatsIn<'_>,
+        kinds: Vec<String>,
+        slices: Option<(PyRef<'_, Slices>, Vec<KeysIn<'_>>)>,
+    ) -> PyResult<()> {
         let outputs = to_vec(&outputs);
+        let slices =
+            slices.map(|(own, codes)| (own.0.clone(), Vec::from_iter(codes.iter().map(to_keys))));
         self.with(py, move |running, _| {
             let Running::Evaluating(evaluating) = running else { return Ok(()) };
             let (step, evaluation) = &mut **evaluating;
             let kinds: Vec<_> = serde_json::from_value(json!(kinds)).map_err(usage)?;
             evaluation.scorer.expect(&kinds);
-            step.as_ref().map_or(Ok(()), |step| evaluation.scorer.add(step.batch(), &outputs))
+            let Some(batch) = step.as_ref().map(Step::batch) else { return Ok(()) };
+            evaluation.scorer.add(batch, &outputs)?;
+            let Some((slices, codes)) = slices else { return Ok(()) };
+            slices.lock().add(&evaluation.scorer, batch, &outputs, &codes)
         })
     }
 

@@ -2,14 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 
 use downpour_engine::metrics::{
-    Accuracy, Auc, Calibration, ClassMetrics, LogLoss, NormalizedEntropy, Rmse, UserAuc,
+    Accuracy, Auc, Calibration, ClassMetrics, LogLoss, NormalizedEntropy, Rmse, SliceScorer,
+    UserAuc,
 };
 use downpour_predict::recommend::TiledSearch;
+use parking_lot::Mutex;
 use pyo3::prelude::*;
+use serde_json::json;
 
-use crate::arrays::{Array, FloatsIn, KeysIn, array, to_keys, to_vec};
+use crate::arrays::{Array, FloatsIn, KeysIn, array, to_keys, to_slice, to_vec};
 use crate::wait::wait;
 
 /// Returns the named metric of arrays with equal lengths, or `None` if it is undefined.
@@ -78,6 +82,23 @@ pub(crate) fn class_metric(
     })
 }
 
+/// The metrics of slices, to which an evaluation's loop adds its batches.
+#[pyclass(frozen, module = "downpour._native")]
+pub(crate) struct Slices(pub(crate) Arc<Mutex<SliceScorer>>);
+
+#[pymethods]
+impl Slices {
+    #[new]
+    fn new() -> Self {
+        Self(Arc::default())
+    }
+
+    /// Returns the result of [`SliceScorer::finish`] as JSON.
+    fn finish(&self, py: Python<'_>) -> String {
+        py.detach(|| json!(std::mem::take(&mut *self.0.lock()).finish()).to_string())
+    }
+}
+
 /// The ranking metrics of queries that are added one at a time.
 #[pyclass(module = "downpour._native")]
 pub(crate) struct Ranking(downpour_engine::metrics::Ranking);
@@ -89,9 +110,15 @@ impl Ranking {
         Self(downpour_engine::metrics::Ranking::at(&cutoffs))
     }
 
-    /// Adds a query, whose items have these scores and grades.
-    fn add(&mut self, scores: FloatsIn<'_>, grades: FloatsIn<'_>) {
-        self.0.add_list(&to_vec(&scores), &to_vec(&grades), 1.0);
+    /// Adds queries, of which each has the next `lengths` of the items' scores and grades.
+    fn add_lists(&mut self, scores: FloatsIn<'_>, grades: FloatsIn<'_>, lengths: KeysIn<'_>) {
+        let (scores, grades) = (to_slice(&scores), to_slice(&grades));
+        let mut start = 0;
+        for &length in to_slice(&lengths).iter() {
+            let items = start..start + length as usize;
+            start = items.end;
+            self.0.add_list(&scores[items.clone()], &grades[items], 1.0);
+        }
     }
 
     /// Adds queries, of which each has the next `lengths` of the `ranks` of relevant items.

@@ -87,7 +87,7 @@ def test_a_loop_gets_past_a_record_that_raises(cluster, name, file, is_stream, c
     assert f"0.parquet row {BAD}" in caplog.text
 
 
-@pytest.mark.parametrize(("is_stream", "starts"), [(False, 3), (True, 1)])
+@pytest.mark.parametrize(("is_stream", "starts"), [(False, 2), (True, 1)])
 def test_fit_gets_past_a_record_whose_loss_is_nan(cluster, name, file, is_stream, starts):
     def work(job):
         counter = Counter(job)
@@ -95,6 +95,40 @@ def test_fit_gets_past_a_record_whose_loss_is_nan(cluster, name, file, is_stream
         job.fit(counter, data, SCHEMA, loss=nan_loss(counter), **ORDER)
 
     assert starts_needed(cluster, name, work, NonFiniteError) == starts
+    assert untrained(cluster, name) == [BAD]
+
+
+@pytest.mark.parametrize("bad", [[1], [1024], [300, 301, 900]])
+def test_fit_halves_a_batch_that_fails(cluster, name, bad):
+    keys = list(range(1, 2049))
+    sizes = []
+
+    def work(job):
+        def loss(batch):
+            sizes.append(len(batch))
+            if set(batch["key"].tolist()) & set(bad):
+                raise RecordError
+            return -counter.table(batch["key"]).sum() * 1024 / len(batch)
+
+        counter = Counter(job)
+        job.fit(counter, {"key": keys}, SCHEMA, loss=loss, batch_size=1024, shuffle=False)
+        assert counts(job, keys) == pytest.approx([int(key not in bad) for key in keys], abs=1e-4)
+
+    assert starts_needed(cluster, name, work) == 2
+    assert len(sizes) <= 2 + 35 * len(bad)
+
+
+def test_a_record_that_ends_a_halving_fit_is_passed_in_the_fifth_start(cluster, name, file):
+    def work(job):
+        def loss(batch):
+            if BAD in batch["key"]:
+                raise RecordError("CUDA error" if len(batch) < 8 else "the whole batch")
+            return nan_loss(counter, [])(batch)
+
+        counter = Counter(job)
+        job.fit(counter, file, SCHEMA, loss=loss, **ORDER)
+
+    assert starts_needed(cluster, name, work) == 5
     assert untrained(cluster, name) == [BAD]
 
 
@@ -149,7 +183,7 @@ def test_stops_do_not_count(cluster, name, file, stop):
 @pytest.mark.parametrize("rows", [6, 40])
 def test_a_model_that_always_fails_loses_no_record(cluster, name, rows):
     data = {"key": list(KEYS[:rows])}
-    for _ in range(3):
+    for _ in range(2):
         with pytest.raises(NonFiniteError) as failure, cluster.job(name) as job:
             counter = Counter(job)
             job.fit(counter, data, SCHEMA, loss=nan_loss(counter, KEYS), **ORDER)

@@ -268,5 +268,6 @@ def test_intervals_equal_published_values():
     assert _intervals.of_share(81 / 263, 263) == pytest.approx([0.2553, 0.3662], abs=1e-4)
     assert _intervals.of_share(0, 20) == pytest.approx([0, 0.1611], abs=1e-4)
     # Student's quantile for four degrees of freedom is 2.776.
-    ends = _intervals.of_loss(np.arange(1.0, 6.0), np.ones(5))
+    losses = np.arange(1.0, 6.0)
+    ends = _intervals.of_loss([losses.sum(), losses.sum(), losses @ losses], 5, 5)
     assert ends == pytest.approx([3 - 2.776 * 0.5**0.5, 3 + 2.776 * 0.5**0.5], abs=1e-3)

@@ -183,7 +183,16 @@ impl Job {
     /// # Errors
     /// Fails inside an async runtime.
     pub fn report_failure(&self) -> Result<Failure> {
-        self.loops().report_failure()
+        self.loops().report_failure(false)
+    }
+
+    /// Like [`Job::report_failure`], for a program that starts its loop again after each
+    /// [`Failure::Record`]. That loop tries the batch in halves, which takes far fewer steps.
+    ///
+    /// # Errors
+    /// Fails inside an async runtime.
+    pub fn report_failure_and_retry(&self) -> Result<Failure> {
+        self.loops().report_failure(true)
     }
 
     /// Returns true if the latest training loop has ended with [`Error::TooManyFailures`].

@@ -21,7 +21,7 @@ pub use downpour_features::Objective;
 pub(crate) use memorizing::{MemorizingCheck, TrainedData};
 pub use pointwise::{Accuracy, Calibration, LogLoss, NormalizedEntropy, Rmse, log_loss_of_logit};
 pub use ranking::{Ranking, RankingAt, ranks_of};
-pub use report::{Report, Scorer, Scores};
+pub use report::{Report, Scorer, Scores, SliceScorer, SliceScores};
 
 /// A running weighted mean.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]

@@ -312,8 +312,9 @@ impl Tasks {
         let follows = streaming.is_some_and(|own| own.follow);
         let worker = loops.connection.worker_name();
         let journal = Journal::open(loops.checkpoint_directory.clone(), &name, view.run, worker);
+        let caught = std::mem::take(&mut *loops.caught.lock());
         let state = State {
-            trials: Arc::new(Trials::new(share_max, follows, journal).into()),
+            trials: Arc::new(Trials::new(share_max, follows, journal, caught).into()),
             leases,
             watchdog: Watchdog::new(session.timeout(), plan.is_stream()),
             hold: Hold::new(validation, session.id().0, &view),

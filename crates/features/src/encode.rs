@@ -185,7 +185,7 @@ impl<'a> Rows<'a> {
                     weights: weights.transpose()?,
                     separator: separator.as_deref(),
                     salt: hash.as_ref(),
-                    keys_max: feature.max_len.map_or(usize::MAX, |len| len as usize),
+                    max_len: feature.max_len,
                     keep: feature.keep,
                     backward: feature.keeps_stored_end(),
                     rules: self.encoder.rules(column),

@@ -306,7 +306,13 @@ impl Builder<'_> {
     fn integers(&mut self, values: &[i64]) -> String {
         let dims = vec![values.len() as i64];
         let raw_data = bytemuck::cast_slice(values).into();
-        self.constant(TensorProto { dims, data_type: INT64, name: String::new(), raw_data })
+        self.constant(TensorProto {
+            dims,
+            data_type: INT64,
+            name: String::new(),
+            raw_data,
+            ..Default::default()
+        })
     }
 
     fn constant(&mut self, tensor: TensorProto) -> String {

@@ -510,7 +510,15 @@ impl Staged {
         };
         let weights = graph.weights.iter().map(weight).collect::<Result<Vec<_>>>()?;
         self.summary.check_difference = onnx::verify(&graph, &weights)?;
-        self.write_file(ONNX_FILE, onnx::bind(&graph.template, &weights))?;
+        let onnx::Files { model, data } = onnx::bind(&graph.template, &weights);
+        drop((dense, weights));
+        self.write_file(ONNX_FILE, model)?;
+        if let Some(data) = data {
+            self.write_file(onnx::DATA_FILE, data)?;
+            let path = self.directory.join(onnx::DATA_FILE);
+            let info = seal(&path, None).map_err(Error::io(&path))?;
+            self.features.files.insert(onnx::DATA_FILE.into(), info);
+        }
         let template_bytes = graph.template.len();
         let graph = Graph { template: Vec::new(), ..graph };
         // The graph has a copy of the check.
@@ -562,7 +570,7 @@ impl Staged {
         Ok(())
     }
 
-    fn write_file(&self, name: &str, content: Vec<u8>) -> Result<()> {
+    fn write_file(&self, name: &str, content: impl AsRef<[u8]>) -> Result<()> {
         let path = self.directory.join(name);
         fs::write(&path, content).map_err(Error::io(&path))
     }

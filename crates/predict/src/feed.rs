@@ -61,6 +61,8 @@ pub(crate) struct Feed {
     slots: Vec<Slots>,
     /// For each feature, whether its padding comes before its keys.
     pads_start: Vec<bool>,
+    /// For each feature, the working memory of one of its keys, apart from the network's input.
+    key_bytes: Vec<usize>,
 }
 
 /// The inputs of one run that have been computed so far. Each is computed once for all stages.
@@ -97,7 +99,9 @@ impl Feed {
         let names = feature_names(schema, graph);
         let pads_start = Vec::from_iter(names.map(|name| graph.padded_at_start.contains(name)));
         let features = pads_start.len();
-        let mut feed = Self { inputs: Vec::new(), features, defaults, slots, pads_start };
+        let key_bytes = vec![0; features];
+        let mut feed =
+            Self { inputs: Vec::new(), features, defaults, slots, pads_start, key_bytes };
         for Port { name, width, .. } in ports {
             let input = graph.inputs.iter().find(|input| input.name == *name);
             let plan = feed.plan(
@@ -116,7 +120,16 @@ impl Feed {
                 }
             }
         }
+        for (feature, table) in feed.lookups() {
+            let is_pooled = feed.slots.iter().all(|&(own, _)| own != feature);
+            let row = if is_pooled { tables[table].dim * size_of::<f32>() } else { 0 };
+            feed.key_bytes[feature] += row + size_of::<(Row, usize)>();
+        }
         Ok(feed)
+    }
+
+    pub(crate) fn key_bytes(&self) -> &[usize] {
+        &self.key_bytes
     }
 
     fn plan(

@@ -544,7 +544,7 @@ impl Delta {
             created_ms: base.created_ms,
             variables: Vec::new(),
             tables: Update::new(&base.tables, scratch),
-            weights: crate::onnx::bound_weights(&base.shared.graph, base.network.file())?,
+            weights: crate::onnx::bound_weights(&base.shared.graph, base.network.files())?,
             base,
         })
     }
@@ -617,8 +617,8 @@ impl Delta {
             }
         }
         let network = match crate::onnx::bind(&base.shared.graph.template, &self.weights) {
-            file if file == base.network.file() => base.network.clone(),
-            file => Network::new(file)?.into(),
+            files if files == *base.network.files() => base.network.clone(),
+            files => Network::new(files)?.into(),
         };
         let ids = IdNetwork::new(&base.shared.graph, &base.shared.trained, &network)?;
         let shared = base.shared.clone();

@@ -58,7 +58,7 @@ impl IdNetwork {
         if numbers.iter().any(|&number| number >= schema.numbers().len()) {
             return Err(Error::model(OBJECT, "it uses unknown numbers"));
         }
-        let weights = onnx::bound_weights(graph, dense.file())?;
+        let weights = onnx::bound_weights(graph, dense.files())?;
         let mut ports = dense.inputs().to_vec();
         let mut stages = Vec::new();
         let mut first_feature = schema.features().len();
@@ -160,6 +160,10 @@ impl Stage {
             outputs: stage.features.iter().map(|feature| feature.name.clone()).collect(),
             lengths: stage.features.iter().map(|feature| feature.length).collect(),
         })
+    }
+
+    pub(crate) fn row_bytes(&self) -> usize {
+        self.network.row_bytes()
     }
 
     /// Returns each (feature, table) that the stage reads.

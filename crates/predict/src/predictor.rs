@@ -1,4 +1,5 @@
 mod candidates;
+mod pieces;
 mod selection;
 mod split;
 
@@ -11,7 +12,7 @@ use arrow_array::cast::AsArray as _;
 use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt64Array};
 use arrow_schema::ArrowError;
 use downpour_data::{row_in_file, select_inputs};
-use downpour_features::drift::Profile;
+use downpour_features::drift::{Lookups, Profile};
 use downpour_features::{Chunk, Encoded, Encoder, Number, Schema, Split};
 use downpour_model::export::{Damage, Export, Features, columns};
 use downpour_model::signature::Signature;
@@ -22,12 +23,12 @@ use crate::export::PROFILE_FILE;
 use crate::feed::{Feed, Fetched};
 use crate::fetch::block_on;
 use crate::ids::{IdNetwork, Stage};
-use crate::onnx::Source;
+use crate::onnx::{DATA_FILE, Files, Source};
 use crate::runtime::Network;
 use crate::table::{Budget, Table};
 use crate::{Column, Error, Graph, Output, Report, Result, RowSource, Tally, sides};
 
-/// The number of rows that [`Predictor::predict`] scores at a time, which bounds its memory use.
+/// The number of rows that [`Predictor::predict`] encodes at a time.
 const CHUNK_ROWS: usize = 1024;
 /// What errors call a batch that does not come from a file.
 const SOURCE: &str = "input";
@@ -55,8 +56,10 @@ pub struct Ready<'a> {
 }
 
 enum Work<'a> {
-    /// The batches have the features that the model computes.
+    /// The batches of one run. They have the features that the model computes.
     Batches(Vec<Cow<'a, Encoded>>),
+    /// The same, with a run for each.
+    Pieces(Vec<Cow<'a, Encoded>>),
     Candidates(Box<candidates::Candidates>),
     Selected(Box<selection::Selected<'a>>),
 }
@@ -74,7 +77,8 @@ impl Ready<'_> {
     /// Fails if the network fails or a row is damaged. Then `tally` is unchanged.
     pub fn run(self, tally: Option<&mut Tally>) -> Result<Predictions> {
         match self.work {
-            Work::Batches(batches) => self.model.score(&batches, self.fetched, tally),
+            Work::Batches(all) => self.model.score(&all, all.len(), self.fetched, tally),
+            Work::Pieces(pieces) => self.model.score(&pieces, 1, self.fetched, tally),
             Work::Selected(selected) => selected.run(tally),
             Work::Candidates(candidates) => {
                 self.model.score_candidates(&candidates, &self.fetched.rows, tally)
@@ -103,6 +107,28 @@ pub struct Predictions {
     pub rows: usize,
     /// For each of [`Predictor::outputs`], its values with shape `[rows, width]`, row-major.
     pub values: Vec<Vec<f32>>,
+}
+
+impl Predictions {
+    fn append(&mut self, other: Self) {
+        self.rows += other.rows;
+        append_values(&mut self.values, other.values);
+    }
+}
+
+/// Appends the values of each output. `all` may be empty.
+fn append_values(all: &mut Vec<Vec<f32>>, further: Vec<Vec<f32>>) {
+    match all.iter().all(Vec::is_empty) {
+        true => *all = further,
+        false => all.iter_mut().zip(further).for_each(|(all, further)| all.extend(further)),
+    }
+}
+
+/// Moves the lookups that one piece has counted to the `totals` of all.
+fn add_lookups(totals: &mut [Lookups], counts: &mut [Lookups]) {
+    for (total, (keys, unseen)) in totals.iter_mut().zip(counts.iter_mut().map(std::mem::take)) {
+        *total = (total.0 + keys, total.1 + unseen);
+    }
 }
 
 impl std::fmt::Debug for Predictor {
@@ -153,8 +179,10 @@ impl Predictor {
         let schema = features
             .schema()?
             .ok_or_else(|| invalid("the export has no schema, so it cannot score raw rows"))?;
-        let network = Network::new(export.read(&onnx.file)?)?;
-        let template = network.file().get(..onnx.template_bytes);
+        let data = features.files.contains_key(DATA_FILE).then(|| export.read(DATA_FILE));
+        let data = data.transpose()?.map(Arc::from);
+        let network = Network::new(Files { model: export.read(&onnx.file)?, data })?;
+        let template = network.files().model.get(..onnx.template_bytes);
         let template = template.ok_or_else(|| invalid("dense.onnx is truncated"))?.into();
         let graph = Graph { template, ..onnx.graph.clone() };
         let trained = Arc::new(schema.with_time_units(&features.time_units));
@@ -427,22 +455,22 @@ impl Predictor {
         &self,
         batches: &mut [Cow<'_, Encoded>],
         stages: &[Stage],
-    ) -> Result<Fetched> {
+        fetched: &mut Fetched,
+    ) -> Result<()> {
         batches.iter().try_for_each(|batch| self.check(batch))?;
-        let mut fetched = self.shared.feed.start();
         let has_rows = batches.iter().any(|batch| batch.rows() > 0);
         for stage in stages {
             if batches.iter().any(|batch| batch.features.len() != stage.features.start) {
                 continue;
             }
             if has_rows {
-                self.fetch_inputs(&stage.inputs, batches, &mut fetched).await?;
+                self.fetch_inputs(&stage.inputs, batches, fetched).await?;
                 let known = Vec::from_iter(batches.iter().map(Cow::as_ref));
-                self.compute(stage.inputs.iter().copied(), &known, &mut fetched)?;
+                self.compute(stage.inputs.iter().copied(), &known, fetched)?;
             }
-            stage.append(batches, &fetched).map_err(|error| self.blame(error))?;
+            stage.append(batches, fetched).map_err(|error| self.blame(error))?;
         }
-        Ok(fetched)
+        Ok(())
     }
 
     /// Gets all embeddings that `batches` need into memory. The future is ready at once if they
@@ -459,14 +487,23 @@ impl Predictor {
     }
 
     async fn fetch_batches<'a>(&'a self, mut batches: Vec<Cow<'a, Encoded>>) -> Result<Ready<'a>> {
+        let mut fetched = self.shared.feed.start();
         if batches.iter().all(|batch| batch.rows() == 0) {
-            let work = Work::Batches(Vec::new());
-            return Ok(Ready { model: self, work, fetched: self.shared.feed.start() });
+            return Ok(Ready { model: self, work: Work::Batches(Vec::new()), fetched });
         }
-        let mut fetched = self.run_stages(&mut batches, self.stages()).await?;
+        let mut work: fn(_) -> Work<'a> = Work::Batches;
+        if let Some(pieces) = self.cut(&batches) {
+            (batches, work) = (pieces, Work::Pieces);
+            for piece in batches.chunks_mut(1) {
+                self.run_stages(piece, self.stages(), &mut fetched).await?;
+                fetched.values.fill(None);
+            }
+        } else {
+            self.run_stages(&mut batches, self.stages(), &mut fetched).await?;
+        }
         let inputs = Vec::from_iter(0..fetched.values.len());
         self.fetch_inputs(&inputs, &batches, &mut fetched).await?;
-        Ok(Ready { model: self, work: Work::Batches(batches), fetched })
+        Ok(Ready { model: self, work: work(batches), fetched })
     }
 
     /// Returns `batch` with the features that the model computes. It must then be scored alone.
@@ -477,11 +514,12 @@ impl Predictor {
     /// Like [`Predictor::with_computed_features`], for only the first `stages`.
     pub(crate) fn with_features_of(&self, stages: &[Stage], batch: Encoded) -> Result<Encoded> {
         let mut batch = Cow::Owned(batch);
-        block_on(self.run_stages(std::slice::from_mut(&mut batch), stages))?;
+        let mut fetched = self.shared.feed.start();
+        block_on(self.run_stages(std::slice::from_mut(&mut batch), stages, &mut fetched))?;
         Ok(batch.into_owned())
     }
 
-    /// Scores the rows of all `batches` in one run of the network, on the calling thread.
+    /// Scores the rows of all `batches` on the calling thread, in runs of about 32 MiB of memory.
     ///
     /// # Errors
     /// Fails if the network fails, or a row has a list where the model takes one value.
@@ -500,30 +538,39 @@ impl Predictor {
         block_on(self.fetch(batches))?.run(Some(tally))
     }
 
+    /// Runs the network on `per_run` of the `batches` at a time.
     fn score(
         &self,
         batches: &[Cow<'_, Encoded>],
+        per_run: usize,
         mut fetched: Fetched,
         tally: Option<&mut Tally>,
     ) -> Result<Predictions> {
-        let graph = &self.shared.graph;
-        let rows = batches.iter().map(|batch| batch.rows()).sum();
-        if rows == 0 {
-            return Ok(Predictions { rows, values: vec![Vec::new(); self.outputs().len()] });
+        let mut predictions = self.no_predictions();
+        if batches.is_empty() {
+            return Ok(predictions);
         }
         let batches = &Vec::from_iter(batches.iter().map(Cow::as_ref));
-        // This includes the inputs of stages that ran earlier, whose lookups the tally needs.
-        self.compute(0..fetched.values.len(), batches, &mut fetched)?;
-        let inputs = fetched.values.into_iter().take(self.network.inputs().len()).flatten();
-        let results = self
-            .network
-            .run::<f32>(rows, inputs.collect(), &graph.outputs)
-            .map_err(|error| self.blame(error))?;
-        let predictions = self.predictions(rows, &results)?;
+        let mut lookups = vec![(0, 0); fetched.counts.len()];
+        for run in batches.chunks(per_run) {
+            let rows = run.iter().map(|batch| batch.rows()).sum();
+            // This includes the inputs of stages that ran earlier, whose lookups the tally needs.
+            self.compute(0..fetched.values.len(), run, &mut fetched)?;
+            let mut inputs = Vec::from_iter(fetched.values.iter_mut().filter_map(Option::take));
+            inputs.truncate(self.network.inputs().len());
+            let results = self.network.run::<f32>(rows, inputs, &self.shared.graph.outputs);
+            let results = results.map_err(|error| self.blame(error))?;
+            predictions.append(self.predictions(rows, &results)?);
+            add_lookups(&mut lookups, &mut fetched.counts);
+        }
         if let Some(tally) = tally {
-            self.profile.count(batches, &fetched.counts, &predictions.values, tally);
+            self.profile.count(batches, &lookups, &predictions.values, tally);
         }
         Ok(predictions)
+    }
+
+    fn no_predictions(&self) -> Predictions {
+        Predictions { rows: 0, values: vec![Vec::new(); self.outputs().len()] }
     }
 
     /// Converts the outputs of the network to what users receive.
@@ -573,14 +620,12 @@ impl Predictor {
     /// # Errors
     /// See [`Predictor::encode`] and [`Predictor::run`].
     pub fn predict(&self, batch: &RecordBatch) -> Result<Predictions> {
-        let rows = batch.num_rows();
-        let mut values = vec![Vec::new(); self.outputs().len()];
-        let selection = self.selection(&Vec::from_iter(0..values.len()));
+        let mut predictions = self.no_predictions();
+        let selection = self.selection(&Vec::from_iter(0..self.outputs().len()));
         for chunk in self.encode_chunks(selection, batch, 1)? {
-            let scored = self.run_for(selection, chunk?, None)?;
-            values.iter_mut().zip(scored.values).for_each(|(all, new)| all.extend(new));
+            predictions.append(self.run_for(selection, chunk?, None)?);
         }
-        Ok(Predictions { rows, values })
+        Ok(predictions)
     }
 
     /// Returns an empty tally for [`Predictor::run_and_count`]. It also fits the versions that a

@@ -14,6 +14,8 @@ use ort::logging::LogLevel;
 use ort::session::Session;
 use ort::value::{DynValue, PrimitiveTensorElementType, Tensor};
 
+use crate::onnx::proto::widest_sample;
+use crate::onnx::{DATA_FILE, Files};
 use crate::{Error, Result};
 
 const LIBRARY: &str =
@@ -21,6 +23,9 @@ const LIBRARY: &str =
 /// Prints the library in Python's `onnxruntime` package, without importing the package.
 const FIND_IN_PYTHON: &str = "import importlib.util as u, pathlib as p; \
     print(*p.Path(u.find_spec('onnxruntime').origin).parent.glob('capi/libonnxruntime.*'))";
+
+/// About how many tensors of the largest size a network needs at once, as in a layer of attention.
+const LIVE_TENSORS: usize = 4;
 
 /// Turns off ONNX Runtime's telemetry in every program that links this crate, before `main`, and in
 /// Python when it imports the native module. That also covers Python's own copy of the library.
@@ -99,15 +104,16 @@ pub(crate) struct Port {
 
 /// A loaded ONNX file. Concurrent callers share its weights, and each computes on its own thread.
 pub(crate) struct Network {
-    file: Vec<u8>,
+    files: Files,
+    row_bytes: usize,
     inputs: Vec<Port>,
     input_names: Vec<CString>,
     session: Session,
 }
 
 impl Network {
-    pub(crate) fn new(file: Vec<u8>) -> Result<Self> {
-        let session = session(&file)?;
+    pub(crate) fn new(files: Files) -> Result<Self> {
+        let session = session(&files)?;
         let port = |input: &ort::value::Outlet| {
             let shape = input.dtype().tensor_shape().and_then(|shape| shape.get(1..));
             let fixed =
@@ -118,13 +124,21 @@ impl Network {
             })?;
             Ok(Port { name: input.name().into(), width: sample.iter().product(), sample })
         };
-        let inputs = session.inputs().iter().map(port).collect::<Result<_>>()?;
+        let inputs: Vec<Port> = session.inputs().iter().map(port).collect::<Result<_>>()?;
         let input_names = c_strings(session.inputs().iter().map(ort::value::Outlet::name))?;
-        Ok(Self { file, inputs, input_names, session })
+        let given: usize = inputs.iter().map(|port| port.width).sum();
+        let floats = widest_sample(&files.model).saturating_mul(LIVE_TENSORS).saturating_add(given);
+        let row_bytes = floats.saturating_mul(size_of::<f32>());
+        Ok(Self { files, row_bytes, inputs, input_names, session })
     }
 
-    pub(crate) fn file(&self) -> &[u8] {
-        &self.file
+    pub(crate) fn files(&self) -> &Files {
+        &self.files
+    }
+
+    /// Estimates the working memory of each row of a run.
+    pub(crate) fn row_bytes(&self) -> usize {
+        self.row_bytes
     }
 
     pub(crate) fn inputs(&self) -> &[Port] {
@@ -188,11 +202,15 @@ fn c_strings<'a>(names: impl Iterator<Item = &'a str>) -> Result<Vec<CString>> {
     names.map(|name| CString::new(name).map_err(failed)).collect()
 }
 
-fn session(file: &[u8]) -> Result<Session> {
+fn session(Files { model, data }: &Files) -> Result<Session> {
     let builder = Session::builder(environment()?).map_err(failed)?;
     // The runtime would print each error in addition to returning it.
     let builder = builder.with_log_level(LogLevel::Fatal).map_err(failed)?;
-    let builder = builder.with_intra_threads(1).map_err(failed)?;
+    let mut builder = builder.with_intra_threads(1).map_err(failed)?;
+    if let Some(data) = data {
+        let with_data = builder.with_external_initializer_file_in_memory(DATA_FILE, data.clone());
+        builder = with_data.map_err(failed)?;
+    }
     // A memory pattern is kept for each batch size, and a server sees hundreds of sizes.
-    builder.with_memory_pattern(false).map_err(failed)?.commit_from_memory(file).map_err(failed)
+    builder.with_memory_pattern(false).map_err(failed)?.commit_from_memory(model).map_err(failed)
 }

@@ -101,8 +101,8 @@ pub(crate) struct Config {
     /// Maximum number of requests that are waiting to be scored. Further ones get status 429
     #[arg(long, value_name = "REQUESTS")]
     pub(crate) queue_size: usize,
-    /// Maximum memory of the requests that are being received or are waiting. Further ones get
-    /// status 429
+    /// Maximum memory of the requests that are being received or are waiting, and as much again for
+    /// unread replies. Further requests get status 429
     #[arg(long, value_name = "BYTES")]
     pub(crate) queue_bytes: usize,
     /// Maximum size of a request's body. Larger ones get status 413
@@ -114,7 +114,8 @@ pub(crate) struct Config {
     /// Maximum number of open connections. Further ones wait to be accepted
     #[arg(long, value_name = "N")]
     pub(crate) connections_max: usize,
-    /// Time allowed for the first headers of a connection, and for each body, in milliseconds
+    /// Time allowed for the first headers of a connection, for each body, and for a client to read
+    /// more of its reply, in milliseconds
     #[arg(long, value_name = "MS")]
     pub(crate) read_timeout_ms: u64,
     /// Time that a connection stays open for the headers of a further request, in milliseconds

@@ -41,8 +41,9 @@ use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::error::{Error, Result, quote};
 use crate::metrics::Metrics;
+use crate::replies::Reply;
 use crate::server::Server;
-use crate::transport::{self, Reply};
+use crate::transport;
 
 /// The longest time between two polls of a peer.
 const POLL_MS_MAX: u64 = 200;

@@ -1,16 +1,12 @@
 //! The gRPC form of the protocol. All its calls are unary, so a body is one message, and it is read
 //! under the same limits as over HTTP.
 
-use std::convert::Infallible;
-use std::future::{Ready, ready};
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
 use downpour_predict::Selection;
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use http_body_util::combinators::WithTrailers;
-use http_body_util::{BodyExt as _, Either, Full};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use hyper::body::Incoming;
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
@@ -24,8 +20,9 @@ use crate::proto::{
     Contents, ModelInferRequest, ModelInferResponse, ModelRequest, ReadyResponse,
     ServerLiveResponse, Tensor,
 };
+use crate::replies::Reply;
 use crate::server::Server;
-use crate::transport::{self, Call, Reply};
+use crate::transport::{self, Call};
 
 const SERVICE: &str = "/inference.GRPCInferenceService/";
 /// A message follows a compression flag and its length.
@@ -33,13 +30,7 @@ const PREFIX_BYTES: usize = 5;
 /// A field of two bytes can take hundreds when it is decoded, so their number is limited.
 const FIELDS_MAX: usize = 50_000;
 
-/// A response body with or without trailers.
-pub(crate) type Body = Either<
-    Full<Bytes>,
-    WithTrailers<Full<Bytes>, Ready<Option<std::result::Result<HeaderMap, Infallible>>>>,
->;
-
-pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Response<Body> {
+pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Reply {
     let server = &batcher.server;
     let result = match head.uri.path().strip_prefix(SERVICE).unwrap_or_default() {
         "ModelInfer" => {
@@ -54,17 +45,17 @@ pub(crate) async fn handle(batcher: &Batcher, head: Parts, body: Incoming) -> Re
         }
     };
     match result {
-        Ok(response) => response.map(|body| {
-            let mut trailers = HeaderMap::with_capacity(1);
+        Ok(mut response) => {
+            let trailers = response.body_mut().trailers.insert(HeaderMap::with_capacity(1));
             trailers.insert("grpc-status", HeaderValue::from_static("0"));
-            Either::Right(body.with_trailers(ready(Some(Ok(trailers)))))
-        }),
+            response
+        }
         Err(error) => error_response(error),
     }
 }
 
-pub(crate) fn error_response(error: Error) -> Response<Body> {
-    Status::new(code(error.status), error.message).into_http().map(Either::Left)
+pub(crate) fn error_response(error: Error) -> Reply {
+    Status::new(code(error.status), error.message).into_http()
 }
 
 fn code(status: StatusCode) -> Code {
@@ -176,7 +167,7 @@ async fn infer(batcher: &Batcher, body: Incoming, call: &Call) -> Result<Reply> 
             ..Default::default()
         });
     }
-    Ok(reply(&response))
+    server.replies.hold(reply(&response))
 }
 
 fn inputs(

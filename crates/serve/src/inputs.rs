@@ -19,6 +19,9 @@ use crate::error::{Error, Result, quote};
 use crate::json::{Parser, Scalar};
 use crate::model::{LENGTHS, Model, Role, WEIGHTS};
 
+/// The most values that the model may compute for a request. Their JSON takes about 100 MB.
+const OUTPUT_VALUES_MAX: usize = 1 << 23;
+
 /// The shape of an input: `[rows]` or `[rows, width]`, where a width of -1 is ragged.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Shape {
@@ -428,6 +431,15 @@ impl Builder {
             inputs.columns.push(Column { values, is_list, weights });
         }
         inputs.rows = first.map_or(1, |(_, rows)| rows);
+        let width: usize = model.predictor.outputs().iter().map(|output| output.width).sum();
+        if inputs.rows * width > OUTPUT_VALUES_MAX {
+            let message = format!(
+                "{} rows with {width} outputs each exceed the limit of {OUTPUT_VALUES_MAX} values; \
+                 split the request",
+                inputs.rows
+            );
+            return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
+        }
         Ok(inputs)
     }
 }

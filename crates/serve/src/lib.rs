@@ -32,6 +32,7 @@ mod listener;
 mod metrics;
 mod model;
 mod recommend;
+mod replies;
 mod rest;
 mod server;
 mod tls;

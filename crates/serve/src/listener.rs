@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use http::{HeaderValue, Request, Response, Version, header};
-use http_body_util::Either;
+use http::{HeaderValue, Request, Version, header};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -24,6 +23,7 @@ use tracing::{debug, warn};
 
 use crate::batcher::Batcher;
 use crate::group::messages::{ROWS_ROUTE, SEARCH_ROUTE, STATUS_ROUTE};
+use crate::replies::Reply;
 use crate::server::Server;
 use crate::{group, grpc, rest, transport};
 
@@ -40,6 +40,9 @@ const PEER_ROUTES: [&str; 3] = [STATUS_ROUTE, ROWS_ROUTE, SEARCH_ROUTE];
 
 /// Time that a closing connection gets to deliver its last response.
 const LINGER: Duration = Duration::from_secs(1);
+
+/// The most unsent bytes that a connection keeps in each of its buffers, where no limit counts them.
+const BUFFER_BYTES: usize = 64 << 10;
 
 struct Thread {
     runtime: tokio::runtime::Handle,
@@ -111,6 +114,9 @@ async fn connect(
 ) -> anyhow::Result<()> {
     let stream = TcpStream::from_std(stream?)?;
     stream.set_nodelay(true)?;
+    // The kernel would take megabytes, and count them as the container's memory. This is optional.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(BUFFER_BYTES as u32);
     // A late connection, such as that of a peer, stays open until the end of the drain.
     let stopping = match batcher.server.closing.is_cancelled() {
         true => batcher.server.node.shutdown.token().child_token(),
@@ -127,8 +133,8 @@ async fn connect(
 /// The state of a connection. Each request in flight holds a reference to it.
 struct Connection {
     batcher: Batcher,
-    /// Set whenever a request ends.
-    used: AtomicBool,
+    /// Set whenever a request ends, or its client reads a part of a large reply.
+    used: Arc<AtomicBool>,
 }
 
 /// Serves HTTP/1.1 or HTTP/2 until the client leaves, is idle for too long or `stopping` fires.
@@ -139,7 +145,7 @@ async fn converse(
 ) -> anyhow::Result<()> {
     let config = &batcher.server.config;
     let [first, idle] = [config.read_timeout_ms, config.idle_timeout_ms].map(Duration::from_millis);
-    let state = Arc::new(Connection { batcher, used: AtomicBool::new(false) });
+    let state = Arc::new(Connection { batcher, used: Arc::default() });
     let active = || state.used.swap(false, Ordering::Relaxed) || Arc::strong_count(&state) > 1;
     // One timer per connection costs less than one per request, and covers both protocols.
     let inactive = async |mut wait, then| {
@@ -153,7 +159,8 @@ async fn converse(
     };
     let service = service_fn(|request| respond(state.clone(), request));
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().writev(false).http2().max_concurrent_streams(1024);
+    builder.http1().writev(false).max_buf_size(2 * BUFFER_BYTES);
+    builder.http2().max_concurrent_streams(1024).max_send_buf_size(BUFFER_BYTES);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
         biased;
@@ -171,7 +178,7 @@ async fn converse(
 async fn respond(
     connection: Arc<Connection>,
     request: Request<Incoming>,
-) -> Result<Response<grpc::Body>, Infallible> {
+) -> Result<Reply, Infallible> {
     let (head, body) = request.into_parts();
     let content_type = head.headers.get(header::CONTENT_TYPE);
     let is_grpc =
@@ -187,7 +194,7 @@ async fn respond(
         transport::discard(server, body);
         return Ok(match is_grpc {
             true => grpc::error_response(error),
-            false => transport::error_reply(&error).map(Either::Left),
+            false => transport::error_reply(&error),
         });
     }
     let is_http1 = head.version < Version::HTTP_2;
@@ -195,14 +202,15 @@ async fn respond(
         true => grpc::handle(&connection.batcher, head, body).await,
         false if is_peer => {
             let reply = group::answer(server, head.uri.path(), body).await;
-            reply.unwrap_or_else(|error| transport::error_reply(&error)).map(Either::Left)
+            reply.unwrap_or_else(|error| transport::error_reply(&error))
         }
-        false => rest::handle(&connection.batcher, head, body).await.map(Either::Left),
+        false => rest::handle(&connection.batcher, head, body).await,
     };
     // HTTP/1 has no other way to close a busy connection without losing its next request.
     if is_http1 && !is_peer && server.node.shutdown.is_stopping() {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
+    response.body_mut().report_progress(&connection.used);
     connection.used.store(true, Ordering::Relaxed);
     Ok(response)
 }

@@ -10,8 +10,9 @@ use hyper::body::Incoming;
 use serde_json::Value;
 
 use crate::error::{Error, Result, quote};
+use crate::replies::Reply;
 use crate::server::{Indexes, Server, not_in_service};
-use crate::transport::{self, Reply};
+use crate::transport;
 
 /// The most requests in one body.
 const BATCH_MAX: usize = 256;
@@ -53,7 +54,8 @@ async fn queue(
         };
         tokio::task::spawn_blocking(search).await
     });
-    search.await.map_err(|_| Error::internal("the search failed; see the server's log"))?
+    let failed = |_| Error::internal("the search failed; see the server's log");
+    server.replies.hold(search.await.map_err(failed)??)
 }
 
 fn answer(server: &Server, name: &str, version: &str, body: &[u8]) -> Result<Reply> {

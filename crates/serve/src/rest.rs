@@ -20,8 +20,9 @@ use crate::json::{Parser, Scalar};
 use crate::model::Model;
 use crate::proto::TensorMetadata;
 use crate::recommend;
+use crate::replies::Reply;
 use crate::server::Server;
-use crate::transport::{self, Call, MODEL_VERSION, Reply, error_reply, json_reply};
+use crate::transport::{self, Call, MODEL_VERSION, error_reply, json_reply};
 
 /// The length of the JSON at the start of a body that continues with binary tensors.
 const JSON_LENGTH: HeaderName = HeaderName::from_static("inference-header-content-length");
@@ -214,7 +215,7 @@ async fn infer(
     }
     let (inputs, wanted) = request?;
     call.span.int("rows", inputs.rows);
-    Ok(encode(&model, &wanted, &batcher.score(inputs).await?))
+    server.replies.hold(encode(&model, &wanted, &batcher.score(inputs).await?))
 }
 
 /// What a request asks of its response.

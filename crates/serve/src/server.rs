@@ -21,6 +21,7 @@ use crate::group::Group;
 use crate::metrics::{Metrics, ModelMetrics};
 use crate::model::Model;
 use crate::proto::ServerMetadataResponse;
+use crate::replies::Replies;
 
 pub(crate) const PROGRAM: &str = "downpour-serve";
 /// The readiness check that fails until a server has found every slice of its group.
@@ -40,6 +41,7 @@ pub(crate) struct Server {
     /// Empty without a catalog.
     pub(crate) indexes: ArcSwap<Indexes>,
     pub(crate) queue: Queue,
+    pub(crate) replies: Replies,
     pub(crate) search_queue: Queue,
     pub(crate) search_backlog: Backlog,
     pub(crate) search_threads: Arc<Semaphore>,
@@ -91,6 +93,7 @@ impl Server {
             models: names.iter().map(served).collect(),
             indexes: ArcSwap::default(),
             queue: Queue::new(&config),
+            replies: Replies::new(&config),
             search_queue: Queue::new(&config),
             search_threads: Arc::new(Semaphore::new(config.threads)),
             closing: node.shutdown.token().child_token(),
@@ -229,7 +232,7 @@ impl Queue {
     }
 }
 
-fn queue_full(flag: &str) -> Error {
-    let message = format!("the queue is full ({flag}); retry later, or add servers");
+pub(crate) fn queue_full(cause: &str) -> Error {
+    let message = format!("the queue is full ({cause}); retry later, or add servers");
     Error::new(StatusCode::TOO_MANY_REQUESTS, message)
 }

@@ -6,18 +6,17 @@ use bytes::Bytes;
 use downpour_node::trace::Span;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 
 use crate::error::{Error, Result};
+use crate::replies::{Reply, ReplyBody};
 use crate::server::Server;
 
 pub(crate) const MODEL_VERSION: HeaderName = HeaderName::from_static("downpour-model-version");
 
 /// Time allowed for the start of a body that is known to be too large.
 const OVERSIZED_TIMEOUT: Duration = Duration::from_millis(250);
-
-pub(crate) type Reply = Response<Full<Bytes>>;
 
 /// Returns a body, and the error that ended it early, in which case the bytes are its start.
 pub(crate) async fn read(server: &Server, mut body: Incoming) -> (Bytes, Result<()>) {
@@ -109,7 +108,7 @@ impl Call {
 }
 
 pub(crate) fn reply(content_type: &'static str, body: impl Into<Bytes>) -> Reply {
-    let mut response = Response::new(Full::new(body.into()));
+    let mut response = Response::new(ReplyBody::new(body.into()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

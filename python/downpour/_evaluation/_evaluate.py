@@ -9,20 +9,25 @@ from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from downpour import metrics
+from downpour import _native
 from downpour._base import _check
+from downpour._base._device import Floats
 from downpour._evaluation import _baseline, _outputs, _retrieval, _targets
 from downpour._evaluation._label_slices import LabelSlices
 from downpour._evaluation._outputs import Reading
-from downpour._evaluation._slices import Division, Slicer, Slicing
+from downpour._evaluation._rankings import Rankings
+from downpour._evaluation._slices import Slicer, Slicing
 from downpour._training._loader import Loader, ScoredLoader, Sharing, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._worker import Worker
 from downpour.data._batch import Batch
-from downpour.data._schema import RANKING_OBJECTIVES
+from downpour.data._inputs import Indices
+from downpour.data._keys import Keys
+from downpour.data._schema import RANKING_OBJECTIVES, Schema
 from downpour.data._signature import Outputs
 from downpour.data._source import Data
 from downpour.errors import UsageError
@@ -31,12 +36,28 @@ _log = logging.getLogger("downpour")
 
 Predict = Callable[[Batch], Tensor | Mapping[str, Tensor]]
 
-BATCH_SIZE = 4096
+_BATCH_SIZE_MAX = 4096
+_BATCH_SIZE_MIN = 16
+#: The working memory of a default batch, in floats.
+_BATCH_FLOATS = 1 << 26
 _CUTOFF_DEFAULT = 10
 
 
 class _IsRetrieverError(Exception):
     """The model's first result has shown that its evaluation cannot be divided by rows."""
+
+
+def batch_size(schema: Schema | None) -> int:
+    """Returns the default number of rows in a batch, for which a model needs about 256 MiB."""
+    # A list must fit into one batch.
+    if schema is None or "group" in schema.spec:
+        return _BATCH_SIZE_MAX
+    # A layer keeps several tensors of its input's size, and attention one for each pair of items.
+    floats = 4 * sum(schema.output_widths)
+    for feature in schema.features:
+        length = (feature.max_len or 1) if feature.pooling == "padded" else 1
+        floats += 8 * length * feature.dim + 2 * length**2
+    return max(min(_BATCH_FLOATS // max(floats, 1), _BATCH_SIZE_MAX), _BATCH_SIZE_MIN)
 
 
 def validator(
@@ -150,15 +171,14 @@ def _report(
     cutoffs = [_check.integer("k", cutoff, 1) for cutoff in given]
     function: Predict = model.module if predict is None else predict
     is_young = model.trains and model.step.pushes < _outputs.YOUNG_STEPS
-    scores = _LabelScores(loader, reading, cutoffs, is_young, slicing is not None)
     slicer = None if slicing is None else Slicer(model.native, loader.schema, slicing)
+    scores = _LabelScores(loader, reading, cutoffs, is_young, slicer)
     retrieval = None
     with closing(iter(loader)) as batches:
         for index, read in enumerate(batches):
-            if slicer is not None:
-                slicer.add(read)
+            codes = [] if slicer is None else slicer.add(read)
             if retrieval is not None:
-                retrieval.add(read)
+                retrieval.add(read, codes)
                 continue
             batch = model.as_input(read)
             with reading.recording() if index == 0 else nullcontext():
@@ -170,20 +190,19 @@ def _report(
                 # The first result has shown that `predict` returns vectors.
                 vectors_of = cast("Callable[[Batch], Mapping[str, Tensor]] | None", predict)
                 retrieval = _retrieval.Retrieval(model, loader.schema, vectors_of, options, size)
-                retrieval.add(read, results)
+                retrieval.add(read, codes, results)
             elif options.needs_retriever:
                 raise ValueError(
                     "items, exclude and item_feature need a retrieval model, whose result is a "
                     "dictionary with the vectors `user` and `item`"
                 )
             else:
-                scores.add(batch, _check.instance("the result of predict", results, Tensor))
-    divisions = [] if slicer is None else slicer.divisions()
+                scores.add(batch, _check.instance("the result of predict", results, Tensor), codes)
     if retrieval is None:
-        report = scores.report(divisions)
+        report = scores.report()
     else:
         warnings = loader.report.get("warnings", ())
-        report = retrieval.report(cutoffs or [_CUTOFF_DEFAULT], warnings, divisions)
+        report = retrieval.report(cutoffs or [_CUTOFF_DEFAULT], warnings, slicer)
     if reason := loader.report.get("withheld"):
         _withhold(report, reason)
         return report | {"withheld": reason}
@@ -215,7 +234,7 @@ class _LabelScores:
         reading: Reading,
         cutoffs: list[int],
         is_young: bool,
-        is_sliced: bool,
+        slicer: Slicer | None,
     ) -> None:
         self._loader = loader
         self._schema = loader.schema
@@ -223,13 +242,12 @@ class _LabelScores:
         self._is_young = is_young
         self._kinds: list[str] = []
         self._doubt: str | None = None
-        self._cutoffs = cutoffs
-        #: With cutoffs, each batch's scores, grades and users, by label.
-        self._ranked: dict[str, list[tuple[Tensor, Tensor, Tensor]]] = {}
-        is_sampled = loader.options.sampled
-        self._sliced = LabelSlices(loader.schema, cutoffs, is_sampled) if is_sliced else None
+        self._slicer = slicer
+        self._sliced = _native.Slices()
+        columns = () if slicer is None else slicer.columns
+        self._rankings = Rankings(loader.schema, cutoffs, columns) if cutoffs else None
 
-    def add(self, batch: Batch, returned: Tensor) -> None:
+    def add(self, batch: Batch, returned: Tensor, codes: list[Indices]) -> None:
         if not _outputs.fits_labels(self._schema, returned, len(batch)):
             expected = _outputs.describe_shape(self._schema, len(batch))
             raise ValueError(f"predict must return {expected}, got {list(returned.shape)}")
@@ -240,11 +258,9 @@ class _LabelScores:
         for result, kind in zip(per_label, self._kinds, strict=True):
             if kind == "probabilities":
                 _outputs.require_probabilities(result.name, result.columns())
-        self._loader.add_results(results, self._kinds)
-        if self._cutoffs:
-            self._keep_for_ranking(batch, per_label)
-        if self._sliced is not None:
-            self._sliced.add(batch, results.numpy())
+        self._loader.add_results(results, self._kinds, (self._sliced, codes) if codes else None)
+        if self._rankings is not None:
+            self._rankings.add(*self._for_ranking(batch, per_label), codes)
 
     def _decide(self, batch: Batch, returned: Tensor) -> None:
         results = _outputs.per_label(self._loader.schema, returned)
@@ -259,7 +275,10 @@ class _LabelScores:
         if self._doubt and not self._is_young:
             raise UsageError(self._doubt)
 
-    def _keep_for_ranking(self, batch: Batch, results: list[_outputs.Result]) -> None:
+    def _for_ranking(
+        self, batch: Batch, results: list[_outputs.Result]
+    ) -> tuple[Keys, Floats, Floats]:
+        """Returns the list or user of each row, and its scores and grades."""
         users = batch.users if batch.groups is None else batch.groups
         if users is None:
             raise UsageError(
@@ -276,12 +295,11 @@ class _LabelScores:
         labels = batch.labels.cpu().reshape(len(batch), -1)
         if batch.weights is not None:
             labels = labels.where(batch.weights.cpu().unsqueeze(1) > 0, torch.nan)
-        for result, grades in zip(results, labels.T, strict=True):
-            if not result.classes:
-                rows = (result.values().clone(), grades, users.cpu())
-                self._ranked.setdefault(result.name, []).append(rows)
+        ranked = [index for index, result in enumerate(results) if not result.classes]
+        scores = np.stack([results[index].values().numpy() for index in ranked], 1)
+        return users.cpu().numpy(), scores, labels[:, ranked].float().numpy()
 
-    def report(self, divisions: Sequence[Division]) -> dict[str, Any]:
+    def report(self) -> dict[str, Any]:
         report = self._loader.report
         if self._doubt:
             warning = f"{self._doubt}. Ignore this if the model has hardly trained"
@@ -289,17 +307,21 @@ class _LabelScores:
             _log.warning("%s", warning)
         else:
             self._reading.store()
-        for label, batches in self._ranked.items():
-            scores, grades, users = map(torch.cat, zip(*batches, strict=True))
-            unit = "lists" if "group" in self._schema.spec else "users"
-            ranked = metrics.rank_by_user(scores, grades, users, self._cutoffs, unit)
+        rankings = self._rankings
+        for label, ranked in () if rankings is None else rankings.finish():
             sections = [report["labels"][label]] if "labels" in report else []
             if label == self._schema.labels[0]:
                 sections.append(report)
             for section in sections:
                 section["coverage"] |= ranked.coverage
                 section.update(ranked.values)
-        if self._sliced is not None:
+        if self._slicer is not None:
             parts = [report.get("labels", {}).get(label, report) for label in self._schema.labels]
-            report["slices"] = self._sliced.slices(divisions, self._kinds, parts)
+            of_labels = LabelSlices(self._sliced, self._schema, parts)
+            report["slices"] = []
+            for one, column, code in self._slicer.slices():
+                of_labels.fill(one, column, code)
+                if rankings is not None:
+                    rankings.fill(one, column, code)
+                report["slices"].append(one)
         return report

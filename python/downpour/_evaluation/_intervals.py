@@ -1,12 +1,8 @@
 """95% confidence intervals for the metrics of a slice (docs/reference/evaluation.md#slices)."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-import numpy as np
-from numpy.typing import NDArray
-
-Doubles = NDArray[np.float64]
 #: The lower and the upper end.
 Interval = list[float]
 
@@ -15,9 +11,9 @@ _Z = 1.959964
 _BISECTIONS = 40
 
 
-def effective_count(weights: Doubles) -> float:
+def effective_count(total: float, squares: float) -> float:
     """Returns the number of equal weights that give a mean the same variance (Kish, 1965)."""
-    return float(weights.sum() ** 2 / np.square(weights).sum())
+    return total**2 / squares
 
 
 def of_share(share: float, count: float) -> Interval:
@@ -39,14 +35,21 @@ def of_auc(auc: float, positives: float, negatives: float) -> Interval:
     return _plausible(auc, variance)
 
 
-def of_loss(losses: Doubles, weights: Doubles, variance_min: float = 0.0) -> Interval | None:
-    """Returns Student's interval for a mean loss, or `None` for too few samples."""
-    freedom = effective_count(weights) - 1
+def of_loss(
+    moments: Sequence[float], total: float, squares: float, variance_min: float = 0.0
+) -> Interval | None:
+    """Returns Student's interval for a mean loss, or `None` for too few samples.
+
+    Args:
+        moments: The sums of w·x, w²·x and w²·x², for the losses x and the weights w.
+        total, squares: The sums of w and w².
+    """
+    freedom = effective_count(total, squares) - 1
     if freedom < 1:
         return None
-    shares = weights / weights.sum()
-    mean = float((shares * losses).sum())
-    variance = float(np.square(shares * (losses - mean)).sum()) * (freedom + 1) / freedom
+    mean = moments[0] / total
+    spread = (moments[2] - 2 * mean * moments[1] + mean**2 * squares) / total**2
+    variance = spread * (freedom + 1) / freedom
     margin = _student_quantile(freedom) * math.sqrt(max(variance, variance_min))
     return [max(mean - margin, 0.0), mean + margin]
 

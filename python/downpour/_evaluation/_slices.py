@@ -2,8 +2,8 @@
 
 import itertools
 import math
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -14,14 +14,11 @@ from downpour._evaluation import _intervals
 from downpour._evaluation._report import Slice
 from downpour.data._batch import Batch
 from downpour.data._inputs import Indices, Inputs
-from downpour.data._keys import Keys
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
 
 #: The most values of one column.
 VALUES_MAX = 1000
-#: The most keys in one request to the servers.
-_LOOKUP_KEYS = 1 << 16
 #: The ways in which a passthrough column has no value.
 _MISSING = (None, "", b"")
 
@@ -57,96 +54,83 @@ def _names(argument: str, given: Names) -> tuple[str, ...]:
     return tuple(dict.fromkeys(_check.instance(argument, name, str, expected) for name in names))
 
 
-class Division(NamedTuple):
-    """The slices of one column."""
-
-    column: str
-    #: For each evaluated row, a number that stands for its value.
-    codes: Indices
-    #: The values with their codes, in the order of the report.
-    values: list[tuple[str | None, int]]
-
-    def slices(self) -> Iterable[tuple[Slice, Indices]]:
-        """Yields each slice that has rows, still without metrics, and those rows."""
-        # NumPy sorts 16-bit integers in linear time.
-        order = self.codes.astype(np.int16).argsort(kind="stable")
-        counts = np.bincount(self.codes, minlength=len(self.values))
-        parts = np.split(order, counts.cumsum())
-        for value, code in self.values:
-            if samples := len(parts[code]):
-                one = Slice(
-                    column=self.column, value=value, samples=samples, metrics={}, intervals={}
-                )
-                yield one, parts[code]
-
-    def require_whole(self, owners: Keys, unit: str) -> None:
-        """Checks that the rows of each list or user are in one slice."""
-        _, first_rows, owner_of = np.unique(owners, return_index=True, return_inverse=True)
-        is_apart = self.codes != self.codes[first_rows][owner_of]
-        if count := len(np.unique(owner_of[is_apart])):
-            raise UsageError(
-                f"the slices of {self.column!r} split {count:,} of {len(first_rows):,} {unit}, but "
-                "a metric at k ranks all rows of each; slice by a column that is the same for "
-                "those rows, or pass k=[] to get only the metrics of single rows"
-            )
+def rows_by_code(codes: Indices) -> dict[int, Indices]:
+    """Returns the positions of each code that occurs."""
+    # NumPy sorts 16-bit integers in linear time.
+    order = codes.astype(np.int16).argsort(kind="stable")
+    parts = np.split(order, np.bincount(codes).cumsum())
+    return {code: rows for code, rows in enumerate(parts) if len(rows)}
 
 
 class Slicer:
-    """Notes the slices of each evaluated row."""
+    """Gives each evaluated row a code for its slice in each column.
+
+    Attributes:
+        columns: The names of the columns in the report.
+    """
 
     def __init__(self, job: _native.Job, schema: Schema, slicing: Slicing) -> None:
         self._job = job
-        self._tables = {feature.name: feature.table for feature in schema.features}
+        tables = {feature.name: feature.table for feature in schema.features}
+        self._tables = {feature: tables[feature] for feature in slicing.features}
         self._code_of: dict[str, dict[str | bytes | None, int]] = {
             column: defaultdict(itertools.count(1).__next__, dict.fromkeys(_MISSING, 0))
             for column in slicing.columns
         }
-        self._codes: dict[str, list[Indices]] = {column: [] for column in slicing.columns}
-        self._keys: dict[str, list[Keys]] = {feature: [] for feature in slicing.features}
+        self.columns = [*slicing.columns, *(f"{name} in training" for name in slicing.features)]
+        self._samples: list[Counter[int]] = [Counter() for _ in self.columns]
 
-    def add(self, batch: Batch) -> None:
-        for column, code_of in self._code_of.items():
-            codes = map(code_of.__getitem__, batch.passthrough(column))
-            self._codes[column].append(np.fromiter(codes, np.int64, len(batch)))
-            if len(code_of) - len(_MISSING) > VALUES_MAX:
-                raise UsageError(
-                    f"slices names {column!r}, which has more than {VALUES_MAX:,} values; add a "
-                    "column that groups them, or for new IDs pass the feature as `unseen`"
-                )
-        for feature, parts in self._keys.items():
-            lists = Inputs.of(batch, [feature]).features[feature]
-            if lists.lengths.max() > 1:
-                raise UsageError(
-                    f"unseen names {feature!r}, which has several values in a row; name a feature "
-                    "with one, such as the ID of the user or the item"
-                )
-            parts.append(lists.last())
+    def add(self, batch: Batch) -> list[Indices]:
+        """Returns the codes of each column. The caller must hold the model."""
+        codes = [self._by_value(batch, column) for column in self._code_of]
+        codes += [self._by_row(batch, feature) for feature in self._tables]
+        for samples, own in zip(self._samples, codes, strict=True):
+            samples.update(dict(enumerate(np.bincount(own).tolist())))
+        return codes
 
-    def divisions(self) -> list[Division]:
-        """Returns the slices of all rows so far. The caller must still hold the model."""
-        by_value = [self._by_value(column) for column, parts in self._codes.items() if parts]
-        by_row = [self._by_row(feature) for feature, parts in self._keys.items() if parts]
-        return by_value + by_row
+    def slices(self) -> Iterator[tuple[Slice, int, int]]:
+        """Yields each slice that has rows, still without metrics, with its column and its code."""
+        values = [self._values(column) for column in self._code_of]
+        values += [[("seen", 1), ("unseen", 2)]] * len(self._tables)
+        for index, column in enumerate(self.columns):
+            for value, code in [*values[index], (None, 0)]:
+                if samples := self._samples[index][code]:
+                    one = Slice(
+                        column=column, value=value, samples=samples, metrics={}, intervals={}
+                    )
+                    yield one, index, code
 
-    def _by_value(self, column: str) -> Division:
+    def _values(self, column: str) -> list[tuple[str, int]]:
         texts = [
             (value if isinstance(value, str) else value.decode(errors="backslashreplace"), code)
             for value, code in self._code_of[column].items()
             if value
         ]
-        texts.sort(key=lambda pair: _place(pair[0]))
-        return Division(column, np.concatenate(self._codes[column]), [*texts, (None, 0)])
+        return sorted(texts, key=lambda pair: _place(pair[0]))
 
-    def _by_row(self, feature: str) -> Division:
-        keys = np.concatenate(self._keys[feature])
+    def _by_value(self, batch: Batch, column: str) -> Indices:
+        code_of = self._code_of[column]
+        values = batch.passthrough(column)
+        codes = np.fromiter(map(code_of.__getitem__, values), np.int64, len(batch))
+        if len(code_of) - len(_MISSING) > VALUES_MAX:
+            raise UsageError(
+                f"slices names {column!r}, which has more than {VALUES_MAX:,} values; add a "
+                "column that groups them, or for new IDs pass the feature as `unseen`"
+            )
+        return codes
+
+    def _by_row(self, batch: Batch, feature: str) -> Indices:
+        lists = Inputs.of(batch, [feature]).features[feature]
+        if lists.lengths.max() > 1:
+            raise UsageError(
+                f"unseen names {feature!r}, which has several values in a row; name a feature "
+                "with one, such as the ID of the user or the item"
+            )
+        keys = lists.last()
         is_present = keys != _native.PADDING
-        distinct = np.unique(keys[is_present])
-        absent = [
-            self._job.missing_keys(self._tables[feature], part)
-            for part in np.array_split(distinct, len(distinct) // _LOOKUP_KEYS + 1)
-        ]
-        codes = is_present.astype(np.int64) + np.isin(keys, np.concatenate(absent))
-        return Division(f"{feature} in training", codes, [("seen", 1), ("unseen", 2), (None, 0)])
+        absent = self._job.missing_keys(self._tables[feature], np.unique(keys[is_present]))
+        codes: Indices = is_present.astype(np.int64) + np.isin(keys, absent)
+        return codes
 
 
 def _place(text: str) -> tuple[float, str]:

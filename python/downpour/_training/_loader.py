@@ -30,6 +30,7 @@ from downpour._training._single_samples import has_batch_norm
 from downpour._training._worker import Worker
 from downpour.data import _signature
 from downpour.data._batch import Batch, example_batch, move_floats
+from downpour.data._keys import Keys
 from downpour.data._schema import Schema
 from downpour.data._source import Data, Source
 from downpour.data._stream import Stream
@@ -753,9 +754,14 @@ class ScoredLoader(Loader):
         report: dict[str, Any] = json.loads(self._end.metrics)
         return report
 
-    def add_results(self, results: torch.Tensor, kinds: list[str]) -> None:
+    def add_results(
+        self,
+        results: torch.Tensor,
+        kinds: list[str],
+        slices: tuple[_native.Slices, list[Keys]] | None,
+    ) -> None:
         assert self._loop is not None
-        self._loop.native.score(results.to("cpu", torch.float32).numpy().ravel(), kinds)
+        self._loop.native.score(results.to("cpu", torch.float32).numpy().ravel(), kinds, slices)
 
 
 def _advance(

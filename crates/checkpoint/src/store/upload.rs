@@ -27,6 +27,8 @@ const PART_BYTES: u64 = 5 << 20;
 const PARTS_MAX: u64 = 10_000;
 /// Maximum number of parts of one object that are still being sent when a write returns.
 const PARTS_IN_FLIGHT_MAX: usize = 2;
+/// A file up to this size is written to a directory in one piece.
+const BUFFERED_FILE_BYTES_MAX: u64 = 1 << 20;
 /// The number of bytes after which the kernel is told to start writing a file to disk.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
@@ -66,8 +68,12 @@ impl Store {
     pub async fn upload(&self, object: &str, bytes: u64) -> Result<Upload, Error> {
         let path = self.path(object).await?;
         let failed = |source| self.map_error(object, source);
+        let buffered_max = match self.backend {
+            Backend::Directory(_) => BUFFERED_FILE_BYTES_MAX,
+            Backend::Bucket(_) => SINGLE_BYTES_MAX,
+        };
         let target = match &self.backend {
-            _ if bytes <= SINGLE_BYTES_MAX => Target::Memory(vec![0; bytes as usize]),
+            _ if bytes <= buffered_max => Target::Memory(vec![0; bytes as usize]),
             _ if self.exists(object).await? => return Err(Error::Exists(self.full_name(object))),
             Backend::Directory(files) => {
                 let path = files.path_to_filesystem(&path).map_err(failed)?;

@@ -56,7 +56,10 @@ fn object(text: &str, depth: usize) -> serde_json::Result<Record<'_>> {
 fn value(raw: &RawValue, depth: usize) -> serde_json::Result<Value<'_>> {
     let text = raw.get();
     Ok(match text.as_bytes() {
-        _ if depth > DEPTH_MAX => return Err(serde_json::Error::custom("it is nested too deeply")),
+        _ if depth > DEPTH_MAX => {
+            let problem = format!("it is nested too deeply, beyond {DEPTH_MAX} levels");
+            return Err(serde_json::Error::custom(problem));
+        }
         b"null" => Value::Null,
         [b'{', ..] => Value::Object(object(text, depth + 1)?),
         [b'[', ..] => {

@@ -140,8 +140,10 @@ impl Lines {
             }
             if !self.fill()? {
                 let limit = ROW_BYTES_MAX >> 20;
-                let reason =
-                    format!("a line is longer than {limit} MiB; check that this is a text file");
+                let reason = format!(
+                    "the line at byte {} is longer than {limit} MiB; check that this is a text file",
+                    self.position
+                );
                 return Err(Error::file(&self.file, reason));
             }
         }

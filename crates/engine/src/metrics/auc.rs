@@ -44,6 +44,15 @@ impl Auc {
         Self { bins_max: Some(bins_max), ..Self::default() }
     }
 
+    /// Lowers the number of distinct scores that it keeps.
+    pub(super) fn limit(&mut self, bins_max: usize) {
+        self.bins_max = Some(bins_max);
+        if self.bins.len() >= 2 * bins_max {
+            self.compact();
+            self.bins.shrink_to(2 * bins_max);
+        }
+    }
+
     /// Adds a sample. A label above 0.5 is positive.
     pub fn add(&mut self, score: f32, label: f32, weight: f32) {
         // The sum turns -0 into 0.

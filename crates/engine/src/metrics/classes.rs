@@ -114,6 +114,11 @@ impl ClassMetrics {
         mean.value()
     }
 
+    /// Lowers the number of distinct scores that it keeps for each class.
+    pub(super) fn limit(&mut self, bins_max: usize) {
+        self.classes.iter_mut().for_each(|class| class.against_rest.limit(bins_max));
+    }
+
     pub(super) fn compact(&mut self) {
         self.classes.iter_mut().for_each(|class| class.against_rest.compact());
     }

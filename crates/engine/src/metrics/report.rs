@@ -1,5 +1,8 @@
 //! Aggregates the predictions of a model into a [`Report`].
 
+mod slices;
+
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use downpour_core::hash::mix64;
@@ -8,6 +11,7 @@ use downpour_features::{Encoded, SamplingCheck, SamplingRate, Schema};
 use downpour_model::signature::{OutputKind, Signature};
 use serde::{Deserialize, Serialize};
 
+pub use self::slices::{SliceScorer, SliceScores};
 use super::calibration_curve::{CalibrationCurve, CalibrationPoint};
 use super::{
     Accuracy, Auc, Calibration, ClassMetrics, Coverage, LogLoss, NormalizedEntropy, Objective,
@@ -306,33 +310,46 @@ impl Accumulator {
         self.classes.as_ref().map_or(1, ClassMetrics::count)
     }
 
-    /// Adds one sample, with its [`Accumulator::width`] outputs.
-    fn add(&mut self, outputs: &[f32], target: f32, mut weight: f32, user: Option<u64>) {
-        if let Some(rate) = self.rate.filter(|_| self.is_sampled) {
-            weight *= rate.weight(target);
+    /// Returns the weight that a sample has in complete data.
+    fn weight(&self, target: f32, weight: f32) -> f32 {
+        self.rate.filter(|_| self.is_sampled).map_or(weight, |rate| weight * rate.weight(target))
+    }
+
+    /// Returns the logits of the `outputs` for a multiclass label.
+    fn logits<'a>(&self, outputs: &'a [f32]) -> Cow<'a, [f32]> {
+        match self.is_probability {
+            true => outputs.iter().map(|output| output.max(f32::MIN_POSITIVE).ln()).collect(),
+            false => outputs.into(),
         }
+    }
+
+    /// Returns the logit of an output, before and after the correction for sampled negatives.
+    fn logit(&self, output: f32) -> (f32, f32) {
+        let score = if self.is_probability { logit_of(output) } else { output };
+        (score, self.rate.map_or(score, |rate| rate.correct_logit(score)))
+    }
+
+    /// Adds one sample, with its [`Accumulator::width`] outputs.
+    fn add(&mut self, outputs: &[f32], target: f32, weight: f32, user: Option<u64>) {
+        let weight = self.weight(target, weight);
         let is_covered = !target.is_nan() && weight != 0.0;
         self.covered_rows += u64::from(is_covered);
         self.unlabeled_rows += u64::from(target.is_nan());
         self.weightless_rows += u64::from(!is_covered && !target.is_nan());
         // A row that is left out gets the weight 0, with which it still counts its user.
         let weight = if is_covered { weight } else { 0.0 };
-        match &mut self.classes {
+        let logits = self.classes.is_some().then(|| self.logits(outputs));
+        match self.classes.as_mut().zip(logits) {
             None => self.add_number(outputs[0], target, weight, user),
-            Some(_) if !is_covered => {}
-            Some(classes) if self.is_probability => {
-                let logits = outputs.iter().map(|output| output.max(f32::MIN_POSITIVE).ln());
-                classes.add(&Vec::from_iter(logits), target as usize, weight);
-            }
-            Some(classes) => classes.add(outputs, target as usize, weight),
+            Some((classes, logits)) if is_covered => classes.add(&logits, target as usize, weight),
+            Some(_) => {}
         }
     }
 
     /// Adds a sample of a binary label or of a regression.
     fn add_number(&mut self, output: f32, target: f32, weight: f32, user: Option<u64>) {
         // The AUC ranks the uncorrected scores, because rounding could tie the corrected ones.
-        let score = if self.is_probability { logit_of(output) } else { output };
-        let logit = self.rate.map_or(score, |rate| rate.correct_logit(score));
+        let (score, logit) = self.logit(output);
         if let Some(user) = user.filter(|&user| mix64(user).is_multiple_of(self.user_stride)) {
             self.user_auc.add(user, score, target, weight);
         }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use downpour_core::protocol::progress::JobProgress;
+use downpour_core::protocol::task_queue::Suspect;
 use downpour_store::Location;
 use parking_lot::Mutex;
 
@@ -32,6 +33,8 @@ pub(crate) struct Loops {
     pub(super) checkpoint_directory: Option<PathBuf>,
     /// The loop that a failure of the program counts for.
     latest: Mutex<Option<Arc<Tasks>>>,
+    /// What the next loop may try in halves, because the program repeats it after each failure.
+    pub(super) caught: Mutex<Vec<Suspect>>,
     /// The sequence counter for task requests.
     pub(super) request_seq: Arc<AtomicU64>,
     /// Number of training steps that were handed out and have not finished.
@@ -55,6 +58,7 @@ impl Loops {
         Self {
             checkpoint_directory: location.as_ref().and_then(Location::directory).map(Into::into),
             latest: Mutex::default(),
+            caught: Mutex::default(),
             connection,
             events,
             request_seq: Arc::default(),
@@ -83,9 +87,10 @@ impl Loops {
     }
 
     /// See [`Job::report_failure`](crate::Job::report_failure).
-    pub(crate) fn report_failure(&self) -> Result<Failure> {
+    pub(crate) fn report_failure(&self, retries: bool) -> Result<Failure> {
         let Some(tasks) = self.latest.lock().clone() else { return Ok(Failure::Unrelated) };
-        let failure = tasks.fail();
+        let (failure, caught) = tasks.fail(retries);
+        *self.caught.lock() = caught;
         self.connection.cluster().block_on(self.close())?;
         tasks.report_failures(&self.connection);
         Ok(failure)

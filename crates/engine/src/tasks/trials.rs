@@ -9,7 +9,8 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use downpour_core::protocol::task_queue::{
-    DIVIDED_FROM, FailedRecords, REPORTED_SUSPECTS_MAX, Suspect, divide_batch, task_number,
+    DIVIDED_FROM, FailedRecords, REPORTED_SUSPECTS_MAX, SUSPECTS_MAX, Suspect, divide_batch,
+    task_number,
 };
 use downpour_core::setting::Setting;
 use downpour_data::describe_rows;
@@ -38,7 +39,8 @@ pub enum Failure {
     Unrelated,
     /// Whole batches, in a run that has skipped no record.
     Batch,
-    /// A piece of a batch, or any batch of a run that has skipped records.
+    /// A piece of a batch, a batch that is about to be halved, or any batch of a run that has
+    /// skipped records.
     Record,
 }
 
@@ -47,9 +49,32 @@ pub(crate) struct TaskSuspects {
     task: u64,
     key: u64,
     suspects: Vec<Suspect>,
+    /// The rows that have failed in this process, which can therefore try them in halves.
+    caught: Vec<Range<u64>>,
 }
 
 impl TaskSuspects {
+    /// Joins the smallest `parts` of rows that were caught together into two halves. `rows` has the
+    /// row of each index. Returns each part, its failures, and whether it could be divided further.
+    fn halves(
+        &self,
+        parts: &[(Range<usize>, u32)],
+        rows: &[u64],
+    ) -> Vec<(Range<usize>, u32, bool)> {
+        let culprits = |(part, failures): &(Range<usize>, u32)| {
+            let around = self.caught.iter().filter(|caught| caught.contains(&rows[part.start]));
+            around
+                .min_by_key(|caught| caught.end - caught.start)
+                .filter(|_| *failures == DIVIDED_FROM)
+        };
+        let groups = parts.chunk_by(|a, b| culprits(a).is_some() && culprits(a) == culprits(b));
+        let halves = groups.flat_map(|group| group.chunks(group.len().div_ceil(2)));
+        let join = |half: &[(Range<usize>, u32)]| {
+            (half[0].0.start..half[half.len() - 1].0.end, half[0].1, half.len() > 1)
+        };
+        halves.map(join).collect()
+    }
+
     /// Divides a batch of `records` records that has these `rows` of the task. `row_of_each` is
     /// called only if the task has failed. Returns the indices of each part's records. The records
     /// of a list have the same row, and stay in one part.
@@ -60,13 +85,13 @@ impl TaskSuspects {
         row_of_each: impl FnOnce() -> Vec<u64>,
         smallest: usize,
     ) -> Vec<(Range<usize>, Trial)> {
-        let part = |indices: Range<usize>, rows, failures, list_rows| {
+        let part = |indices: Range<usize>, rows, failures, list_rows, is_half| {
             let records = indices.len() as u64;
             let suspect = Suspect { task: self.task, rows, failures, records };
-            (indices, Trial { suspect, key: self.key, ends_task: false, list_rows })
+            (indices, Trial { suspect, key: self.key, ends_task: false, list_rows, is_half })
         };
         if self.suspects.is_empty() {
-            return vec![part(0..records, rows.clone(), 0, 1)];
+            return vec![part(0..records, rows.clone(), 0, 1, false)];
         }
         let row_of_each = row_of_each();
         let bound = |index: usize| match index {
@@ -82,13 +107,13 @@ impl TaskSuspects {
             Some(first) => row_of_each.partition_point(|row| row < first),
             None => records,
         };
-        let parts = divide_batch(&self.suspects, &row_of_lists, smallest_lists).into_iter();
-        let with_rows = |(lists, failures): (Range<usize>, u32)| {
+        let parts = divide_batch(&self.suspects, &row_of_lists, smallest_lists);
+        let with_rows = |(lists, failures, is_half): (Range<usize>, u32, bool)| {
             let indices = first_record(lists.start)..first_record(lists.end);
             let rows = bound(indices.start)..bound(indices.end);
-            part(indices, rows, failures, longest)
+            part(indices, rows, failures, longest, is_half)
         };
-        parts.map(with_rows).collect()
+        self.halves(&parts, &row_of_lists).into_iter().map(with_rows).collect()
     }
 }
 
@@ -105,6 +130,10 @@ pub(crate) struct Trials {
     /// Failures, until the coordinators confirm them.
     failed: Vec<Suspect>,
     acquitted: Option<u64>,
+    /// What has failed twice or more in this loop and in those that it repeats, by the task's key.
+    caught: Vec<Suspect>,
+    /// Whether the latest failure has added to that.
+    is_halving: bool,
     /// The report in the latest request.
     sent: v1::AttemptReport,
     is_answered: bool,
@@ -123,8 +152,13 @@ pub(crate) struct Trials {
 }
 
 impl Trials {
-    pub(super) fn new(share_max: f64, follows: bool, journal: Journal) -> Self {
-        Self { share_max, follows, journal, is_answered: true, ..Self::default() }
+    pub(super) fn new(
+        share_max: f64,
+        follows: bool,
+        journal: Journal,
+        caught: Vec<Suspect>,
+    ) -> Self {
+        Self { share_max, follows, journal, caught, is_answered: true, ..Self::default() }
     }
 
     pub(crate) fn set_look_ahead(&mut self, batches: usize) {
@@ -171,7 +205,7 @@ impl Trials {
     fn blamed(held: &VecDeque<(u64, Trial)>, batches: usize) -> Vec<Trial> {
         let mut blamed: Vec<Trial> = Vec::new();
         for (_, trial) in held.iter().take(batches) {
-            let suspect = trial.suspect.after_failure();
+            let suspect = trial.after_failure();
             if !blamed.last_mut().is_some_and(|last| last.suspect.absorb(&suspect)) {
                 blamed.push(Trial { suspect, ..*trial });
             }
@@ -209,7 +243,14 @@ impl Trials {
     /// Counts a failure for the oldest `batches` that the program holds.
     fn count_failure(&mut self, batches: usize) {
         let blamed = Self::blamed(&self.held, batches);
-        self.held.drain(..batches);
+        self.is_halving = false;
+        for (_, trial) in self.held.drain(..batches) {
+            if trial.after_failure().failures == DIVIDED_FROM {
+                self.is_halving = true;
+                self.caught.push(by_key(&trial));
+            }
+        }
+        self.caught.drain(..self.caught.len().saturating_sub(SUSPECTS_MAX));
         for trial in blamed {
             let is_known = trial.suspect.failures > DIVIDED_FROM || self.counts.total > 0;
             self.outcome = if is_known { Failure::Record } else { Failure::Batch };
@@ -280,6 +321,12 @@ impl Trials {
     }
 }
 
+impl Trial {
+    fn after_failure(&self) -> Suspect {
+        if self.is_half { self.suspect.clone() } else { self.suspect.after_failure() }
+    }
+}
+
 fn by_key(trial: &Trial) -> Suspect {
     Suspect { task: trial.key, ..trial.suspect.clone() }
 }
@@ -301,7 +348,9 @@ impl Tasks {
         let known = trials.known.iter().filter(|suspect| suspect.task == task);
         let suspects = known.chain(&stored).cloned().collect();
         trials.failed.extend(stored);
-        TaskSuspects { task, key, suspects }
+        let caught = trials.caught.iter().filter(|caught| caught.task == key);
+        let caught = caught.map(|caught| caught.rows.clone()).collect();
+        TaskSuspects { task, key, suspects, caught }
     }
 
     /// Records that the program gets the batch `number`, or logs that it is skipped.
@@ -353,9 +402,16 @@ impl Tasks {
         Ok(())
     }
 
-    /// Counts a failure of the program.
-    pub(super) fn fail(&self) -> Failure {
-        self.trials().lock().fail()
+    /// Counts a failure of the program. If it `retries`, also returns what the next loop may halve.
+    pub(super) fn fail(&self, retries: bool) -> (Failure, Vec<Suspect>) {
+        let trials = self.trials();
+        let mut trials = trials.lock();
+        let caught = |trials: &mut Trials| std::mem::take(&mut trials.caught);
+        match trials.fail() {
+            failure if !retries => (failure, Vec::new()),
+            Failure::Batch if trials.is_halving => (Failure::Record, caught(&mut trials)),
+            failure => (failure, caught(&mut trials)),
+        }
     }
 
     /// Sends the failures that the queue has yet to hear of. The lease loop must have ended.
@@ -383,9 +439,10 @@ mod tests {
         for number in 0..3 {
             let rows = 8 * number..8 * number + 8;
             let suspect = Suspect { task: 0, rows, failures: 0, records: 8 };
-            trials
-                .held
-                .push_back((number, Trial { suspect, key: 0, ends_task: false, list_rows: 1 }));
+            trials.held.push_back((
+                number,
+                Trial { suspect, key: 0, ends_task: false, list_rows: 1, is_half: false },
+            ));
         }
         trials
     }
@@ -397,9 +454,10 @@ mod tests {
     #[test]
     fn a_task_that_fails_entirely_stops_only_at_the_end_of_data() {
         let suspect = Suspect { task: 0, rows: 0..1, failures: 4, records: 1 };
-        let trial = Trial { suspect, key: 0, ends_task: true, list_rows: 1 };
+        let trial = Trial { suspect, key: 0, ends_task: true, list_rows: 1, is_half: false };
         for (tasks, follows, stops) in [(1, false, true), (2, false, false), (1, true, false)] {
-            let trials = Trials { tasks, ..Trials::new(0.01, follows, Journal::default()) };
+            let trials =
+                Trials { tasks, ..Trials::new(0.01, follows, Journal::default(), Vec::new()) };
             assert_eq!(trials.excess(&trial, false).is_some(), stops);
         }
     }

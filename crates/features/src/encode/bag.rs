@@ -8,6 +8,9 @@ use crate::encode::notation::Notation;
 use crate::encode::rules::Rules;
 use crate::{Keep, Keys, Salt};
 
+/// The most keys of one row, unless the schema has a `max_len`. Each needs a row in memory.
+const KEYS_MAX: usize = 100_000;
+
 /// A key and its weight, if it has one. `None` for a missing value.
 type Item = Result<Option<(u64, Option<f32>)>, Fault>;
 
@@ -18,7 +21,7 @@ pub(super) struct Bag<'a> {
     pub(super) weights: Option<(&'a str, Column<'a>)>,
     pub(super) separator: Option<&'a str>,
     pub(super) salt: Option<&'a Salt>,
-    pub(super) keys_max: usize,
+    pub(super) max_len: Option<u32>,
     pub(super) keep: Keep,
     /// Whether the keys are taken from the end of each list.
     pub(super) backward: bool,
@@ -151,7 +154,8 @@ impl Bag<'_> {
     ) -> Result<(), Fault> {
         let start = out.keys.len();
         let backward = self.backward;
-        while out.keys.len() - start < self.keys_max
+        let wanted = self.max_len.map_or(KEYS_MAX + 1, |length| length as usize);
+        while out.keys.len() - start < wanted
             && let Some(at) = if backward { range.next_back() } else { range.next() }
         {
             let Some((key, weight)) = item(at)? else { continue };
@@ -161,6 +165,12 @@ impl Bag<'_> {
                 out.weights.push(weight);
             }
             out.keys.push(key);
+        }
+        if self.max_len.is_none() && out.keys.len() - start > KEYS_MAX {
+            return Err(format!(
+                "the list has more than {KEYS_MAX} keys; shorten it, or set `max_len` for the \
+                 [[key]] to the number of keys to keep"
+            ));
         }
         if self.keep == Keep::Last {
             out.keys[start..].reverse();

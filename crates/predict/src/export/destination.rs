@@ -17,6 +17,7 @@ use downpour_model::export::{Export, FEATURES_FILE};
 use super::parts::ROWS_PREFIX;
 use super::sharing::{PART_PREFIX, PLAN_PREFIX};
 use super::{ONNX_FILE, PROFILE_FILE};
+use crate::onnx::DATA_FILE;
 use crate::{Error, Result, Scratch};
 
 /// The prefix of the object that names the files of an upload in progress. It lets a retry replace
@@ -45,7 +46,7 @@ fn unfinished(names: &[String]) -> Vec<&String> {
     let has_plan = names.iter().any(|name| name.starts_with(PLAN_PREFIX));
     let is_own = |name: &str| {
         [PLAN_PREFIX, PART_PREFIX, ROWS_PREFIX].iter().any(|prefix| name.starts_with(prefix))
-            || [DENSE_FILE, IMPORTED_FILE, ONNX_FILE, PROFILE_FILE].contains(&name)
+            || [DENSE_FILE, IMPORTED_FILE, ONNX_FILE, DATA_FILE, PROFILE_FILE].contains(&name)
     };
     names.iter().filter(|name| has_plan && is_own(name)).collect()
 }

@@ -75,6 +75,44 @@ pub struct TensorProto {
     pub name: String,
     #[prost(bytes = "vec", tag = 9)]
     pub raw_data: Vec<u8>,
+    /// The `location`, `offset` and `length` of the values, if they are in another file.
+    #[prost(message, repeated, tag = 13)]
+    pub external_data: Vec<StringStringEntryProto>,
+    /// 1 if `external_data` is set.
+    #[prost(int32, tag = 14)]
+    pub data_location: i32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct StringStringEntryProto {
+    #[prost(string, tag = 1)]
+    pub key: String,
+    #[prost(string, tag = 2)]
+    pub value: String,
+}
+
+/// A `ModelProto` of which only the shapes are decoded.
+#[derive(Clone, PartialEq, Message)]
+struct ModelShapes {
+    #[prost(message, optional, tag = 7)]
+    graph: Option<GraphShapes>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct GraphShapes {
+    #[prost(message, repeated, tag = 11)]
+    input: Vec<ValueInfoProto>,
+    #[prost(message, repeated, tag = 12)]
+    output: Vec<ValueInfoProto>,
+    #[prost(message, repeated, tag = 13)]
+    value_info: Vec<ValueInfoProto>,
+}
+
+/// Returns the largest number of values that a tensor of a model has for each sample.
+pub(crate) fn widest_sample(file: &[u8]) -> usize {
+    let graph = ModelShapes::decode(file).ok().and_then(|model| model.graph).unwrap_or_default();
+    let tensors = graph.input.iter().chain(&graph.output).chain(&graph.value_info);
+    tensors.filter_map(ValueInfoProto::sample_values).max().unwrap_or(0)
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -128,7 +166,7 @@ impl TensorProto {
     pub fn floats(name: &str, shape: &[u64], values: &[f32]) -> Self {
         let dims = shape.iter().map(|&length| length as i64).collect();
         let raw_data = bytemuck::cast_slice(values).into();
-        Self { dims, data_type: FLOAT, name: name.into(), raw_data }
+        Self { dims, data_type: FLOAT, name: name.into(), raw_data, ..Self::default() }
     }
 }
 
@@ -139,6 +177,17 @@ impl ValueInfoProto {
         let (batch, sample) = tensor.shape.as_ref()?.dim.split_first()?;
         let is_fixed = sample.iter().all(|dimension| dimension.dim_value.is_some());
         batch.dim_param.as_deref().filter(|_| is_fixed && tensor.elem_type == FLOAT)
+    }
+
+    /// Returns the number of values for each sample, unless the shape is fixed.
+    fn sample_values(&self) -> Option<usize> {
+        let shape = &self.r#type.as_ref()?.tensor_type.as_ref()?.shape.as_ref()?.dim;
+        // A dimension that has been merged with the batch has a name such as `200*batch`.
+        let names = shape.iter().filter_map(|dimension| dimension.dim_param.as_deref());
+        let factors = names.flat_map(|name| name.split('*')).filter_map(|part| part.parse().ok());
+        let fixed = shape.iter().filter_map(|dimension| usize::try_from(dimension.dim_value?).ok());
+        let varies = shape.iter().any(|dimension| dimension.dim_value.is_none());
+        varies.then(|| fixed.chain(factors).fold(1, usize::saturating_mul))
     }
 
     /// Declares a tensor of floats whose shape is the batch, followed by `sample`.

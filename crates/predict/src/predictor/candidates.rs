@@ -11,8 +11,9 @@ use downpour_features::{Chunk, Encoded, Keys, Number, ParallelKind};
 use parking_lot::Mutex;
 
 use super::split::split;
-use super::{Predictions, Predictor, Ready, SOURCE, Work};
+use super::{Predictions, Predictor, Ready, SOURCE, Work, add_lookups, append_values};
 use crate::fetch::{FetchedRows, block_on};
+use crate::onnx::Files;
 use crate::runtime::{Network, Port, Values};
 use crate::{Error, Result, Tally};
 
@@ -49,10 +50,12 @@ struct Parts {
 impl Parts {
     fn new(whole: &Network, sides: &Sides) -> Option<Arc<Self>> {
         let varying = whole.inputs().iter().zip(sides).filter(|(_, is_shared)| !**is_shared);
-        let files = split(whole.file(), &Vec::from_iter(varying.map(|(port, _)| &*port.name)))?;
+        let Files { model, data } = whole.files();
+        let files = split(model, &Vec::from_iter(varying.map(|(port, _)| &*port.name)))?;
+        let load = |model| Network::new(Files { model, data: data.clone() }).ok();
         Some(Arc::new(Self {
-            user: Network::new(files.user).ok()?,
-            rest: Network::new(files.rest).ok()?,
+            user: load(files.user)?,
+            rest: load(files.rest)?,
             boundary: files.boundary,
             is_exact: OnceLock::new(),
         }))
@@ -89,7 +92,7 @@ pub(super) struct Candidates {
 }
 
 impl Predictor {
-    /// Scores `columns` in one run. A column with one row is the user's, and applies to all rows.
+    /// Scores `columns`. A column with one row is the user's, and applies to all rows.
     ///
     /// # Errors
     /// Fails if the user's values exceed 64 MiB when they are repeated for all rows. See also
@@ -238,14 +241,7 @@ impl Predictor {
         lookups: &mut [Lookups],
     ) -> Result<Vec<Vec<f32>>> {
         let whole = |lookups: &mut [Lookups]| {
-            let inputs = self.inputs_of(
-                &self.network,
-                &candidates.all,
-                &candidates.shared,
-                fetched,
-                lookups,
-            )?;
-            self.network.run::<f32>(candidates.all.rows(), inputs, &self.shared.graph.outputs)
+            self.run_pieces(&self.network, &[], candidates, fetched, lookups)
         };
         let Some(parts) = self.splits.get(&self.network, sides) else { return whole(lookups) };
         let results = self.run_parts(&parts, candidates, fetched, lookups);
@@ -275,10 +271,30 @@ impl Predictor {
             *keys *= rows as u64;
             *unseen *= rows as u64;
         }
-        let mut inputs =
-            self.inputs_of(&parts.rest, &candidates.all, &candidates.shared, fetched, lookups)?;
-        inputs.extend(boundary.iter().map(|row| Values::Floats(row.repeat(rows))));
-        parts.rest.run(rows, inputs, &self.shared.graph.outputs)
+        self.run_pieces(&parts.rest, &boundary, candidates, fetched, lookups)
+    }
+
+    /// Runs `network` on all candidates. Its last inputs are one row each of `boundary`.
+    fn run_pieces(
+        &self,
+        network: &Network,
+        boundary: &[Vec<f32>],
+        Candidates { all, shared, .. }: &Candidates,
+        fetched: &FetchedRows,
+        lookups: &mut [Lookups],
+    ) -> Result<Vec<Vec<f32>>> {
+        let mut results = Vec::new();
+        let [mut totals, mut counts] = [(); 2].map(|()| vec![(0, 0); lookups.len()]);
+        for piece in self.cost(network, shared).pieces(all) {
+            let rows = piece.rows();
+            let mut inputs = self.inputs_of(network, &piece, shared, fetched, &mut counts)?;
+            inputs.extend(boundary.iter().map(|row| Values::Floats(row.repeat(rows))));
+            append_values(&mut results, network.run(rows, inputs, &self.shared.graph.outputs)?);
+            add_lookups(&mut totals, &mut counts);
+        }
+        // The user's part has counted the features that only it reads.
+        lookups.iter_mut().zip(totals).for_each(|(known, total)| *known = total.max(*known));
+        Ok(results)
     }
 
     /// Computes those inputs of `part` that are inputs of the whole network.

@@ -14,8 +14,9 @@ use crate::error::{Error, Result, quote};
 use crate::inputs::{Builder, Inputs, Rows};
 use crate::json::Parser;
 use crate::model::Model;
+use crate::replies::Reply;
 use crate::server::Server;
-use crate::transport::{self, Call, MODEL_VERSION, Reply, error_reply, json_reply};
+use crate::transport::{self, Call, MODEL_VERSION, error_reply, json_reply};
 
 const PREFIX: &str = "/v1/models/";
 /// The signature that TensorFlow's clients name for a model's usual outputs.
@@ -79,7 +80,7 @@ async fn predict(
     let (inputs, outputs) = decode(&model, &body, server.config.request_rows_max)?;
     drop(body);
     call.span.int("rows", inputs.rows);
-    Ok(encode(&model, &outputs, &batcher.score(inputs).await?))
+    server.replies.hold(encode(&model, &outputs, &batcher.score(inputs).await?))
 }
 
 /// Returns the rows of a request, and the positions of the outputs that it wants.

@@ -59,9 +59,8 @@ const CONCURRENCY: usize = 4;
 /// between the first and last snapshot, whose steps are trained again after a restore.
 const SMALL_BYTES: u64 = 64 << 20;
 const SMALL_CONCURRENCY: usize = 32;
-/// The free memory that a server with rows on disk needs to save `CONCURRENCY` shards at a time.
-/// Their buffers grow faster than rows are spilled.
-const CONCURRENT_BYTES_MIN: u64 = 32 << 20;
+/// The most memory that saving one shard takes for its buffers. A small one takes twice its size.
+const SAVE_BYTES_MAX: u64 = 16 << 20;
 /// Time without progress in the store after which a snapshot that delays pushes is abandoned.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout per coordinator for reporting saved shards.
@@ -151,16 +150,8 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
                 continue;
             }
         };
-        let bytes = due.iter().map(|hosted| hosted.shard.lock().state().snapshot_bytes()).sum();
-        let memory = &server.process.memory;
-        let is_short = server.cache.has_spilled()
-            && memory.free().is_some_and(|free| free < CONCURRENT_BYTES_MIN);
-        let concurrency = match bytes {
-            ..SMALL_BYTES => SMALL_CONCURRENCY,
-            // Each upload needs buffers.
-            _ if is_short || memory.is_full() => 1,
-            _ => CONCURRENCY,
-        };
+        let sizes = due.iter().map(|hosted| hosted.shard.lock().state().snapshot_bytes());
+        let concurrency = concurrency(&Vec::from_iter(sizes), server.process.memory.free());
         let saves = due.into_iter().map(|hosted| async {
             let hosted = hosted;
             let part = part(&hosted);
@@ -188,6 +179,15 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
         tokio::time::sleep(pause).await;
     }
     (job, uri)
+}
+
+/// Returns how many shards of these sizes to save at a time. Their buffers get half of the `free`
+/// memory, because pushes go on.
+fn concurrency(sizes: &[u64], free: Option<u64>) -> usize {
+    let is_small = sizes.iter().sum::<u64>() < SMALL_BYTES;
+    let wanted = if is_small { SMALL_CONCURRENCY } else { CONCURRENCY };
+    let each = sizes.iter().max().map_or(1, |largest| (2 * largest).clamp(1, SAVE_BYTES_MAX));
+    free.map_or(wanted, |free| (free / 2 / each).clamp(1, wanted as u64) as usize)
 }
 
 fn failed(server: &ServerState, part: Part, error: &anyhow::Error, severity: Severity) {

@@ -14,7 +14,7 @@ from downpour._evaluation._report import Slice
 from downpour._evaluation._retrieval._candidates import Candidates
 from downpour._evaluation._retrieval._columns import Columns
 from downpour._evaluation._retrieval._towers import Towers, Vectors
-from downpour._evaluation._slices import Division, add_ranking
+from downpour._evaluation._slices import Slicer, add_ranking, rows_by_code
 from downpour._native import PADDING
 from downpour._training._model import AttachedModel
 from downpour.data._batch import Batch
@@ -30,6 +30,8 @@ _log = logging.getLogger("downpour")
 _ENTRIES_MAX = 1 << 23
 #: If users have seen more than this share of their relevant items, the task is to predict repeats.
 _REPEATS_MAX = 0.5
+#: The most memory for the evaluated rows, which are kept because a later one may bring an item.
+BYTES_MAX = 8 << 30
 #: The rank of an item that is not among the best.
 _UNRANKED = np.iinfo(np.int64).max
 
@@ -133,18 +135,18 @@ class _Targets(NamedTuple):
         return find(self.queries << 32 | self.items, queries << 32 | items)
 
     def slices(
-        self, divisions: Sequence[Division], of_row: Indices, cutoffs: Sequence[int]
+        self, slicer: Slicer, codes: Indices, of_row: Indices, cutoffs: Sequence[int]
     ) -> Iterator[Slice]:
         """Scores the targets of each slice's rows, whose ranks depend on no other target."""
-        for division in divisions:
-            for one, members in division.slices():
-                own = np.unique(of_row[members])
-                own = own[own >= 0]
-                _, lengths = np.unique(self.queries[own], return_counts=True)
-                ranking = _native.Ranking(cutoffs)
-                ranking.add_ranks(self.ranks[own], lengths)
-                add_ranking(one, ranking)
-                yield one
+        members = [rows_by_code(own) for own in codes]
+        for one, column, code in slicer.slices():
+            own = np.unique(of_row[members[column][code]])
+            own = own[own >= 0]
+            _, lengths = np.unique(self.queries[own], return_counts=True)
+            ranking = _native.Ranking(cutoffs)
+            ranking.add_ranks(self.ranks[own], lengths)
+            add_ranking(one, ranking)
+            yield one
 
 
 class Retrieval:
@@ -168,11 +170,14 @@ class Retrieval:
         trained = columns.items.read() if columns.items else None
         self._trained = trained if trained and len(trained.counts.keys) else None
         self._parts: list[_Rows] = []
+        #: For each batch, the slices of its rows, with shape `[columns, rows]`.
+        self._codes: list[Indices] = []
         self._samples = 0
+        self._bytes = 0
         self._warnings: list[str] = []
         self._seen_targets = 0
 
-    def add(self, batch: Batch, vectors: Vectors | None = None) -> None:
+    def add(self, batch: Batch, codes: Sequence[Indices], vectors: Vectors | None = None) -> None:
         """Adds a batch of the evaluated data, with the model's result for it if that is known."""
         size = len(batch)
         served = batch
@@ -197,10 +202,17 @@ class Retrieval:
             history_keys=histories.keys,
         )
         self._parts.append(rows)
+        self._codes.append(np.array(codes, np.int16).reshape(-1, size))
         self._samples += size
+        self._bytes += sum(part.nbytes for part in rows)
+        if self._bytes > BYTES_MAX:
+            raise UsageError(
+                f"the vectors and histories of the first {self._samples:,} evaluated rows exceed "
+                f"the limit of {BYTES_MAX / 2**30:g} GiB; evaluate a sample of the users"
+            )
 
     def report(
-        self, cutoffs: Sequence[int], warnings: Sequence[str], divisions: Sequence[Division]
+        self, cutoffs: Sequence[int], warnings: Sequence[str], slicer: Slicer | None
     ) -> dict[str, object]:
         """Returns the report, which starts with the `warnings` about the data."""
         rows = _Rows(*map(np.concatenate, zip(*self._parts, strict=True)))
@@ -224,7 +236,7 @@ class Retrieval:
                 ranks = np.where(queries.is_unknown[relevant.rows], popular, ranks)
                 baseline.add_ranks(popular, lengths)
             ranking.add_ranks(ranks, lengths)
-            if divisions:
+            if slicer is not None:
                 ranked_parts.append([first_query + relevant.rows, relevant.items, ranks])
             first_query += len(queries.vectors)
         unit = "users" if is_per_user else "rows"
@@ -239,10 +251,11 @@ class Retrieval:
         if self._trained is not None:
             report["unknown_users"] = int(rows.is_unknown[sources].sum())
             report["popularity"] = metrics.ranking_report(baseline, unit).values
-        if divisions:
+        if slicer is not None:
             targets = _Targets(*map(np.concatenate, zip(*ranked_parts, strict=True)))
             of_row = targets.find(query_of, candidates.positions(rows.relevant))
-            report["slices"] = list(targets.slices(divisions, of_row, cutoffs))
+            codes = np.concatenate(self._codes, 1)
+            report["slices"] = list(targets.slices(slicer, codes, of_row, cutoffs))
         for message in (own := [*candidates.warnings, *self._warnings]):
             _log.warning("%s", message)
         if warnings or own:
