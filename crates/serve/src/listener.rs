@@ -41,7 +41,7 @@ const PEER_ROUTES: [&str; 3] = [STATUS_ROUTE, ROWS_ROUTE, SEARCH_ROUTE];
 /// Time that a closing connection gets to deliver its last response.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The most unsent bytes that a connection keeps in each of its buffers, where no limit counts them.
+/// The most unsent bytes in each buffer of a connection, where no limit counts them.
 const BUFFER_BYTES: usize = 64 << 10;
 
 struct Thread {
