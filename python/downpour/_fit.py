@@ -262,7 +262,15 @@ class Run:
                         # The step copies the loss to the host, together with the gradients.
                         self._step.after_push(partial(self._record, self._epoch, len(batch)))
 
-        self._repeat_after_failures(run_loop, loader)
+        session = self._model.session
+        # The ranks of a group cannot leave a step on their own.
+        if self._group is None:
+            session.native.set_retries(True)
+        try:
+            self._repeat_after_failures(run_loop, loader)
+        finally:
+            if self._group is None and session.is_usable:
+                session.native.set_retries(False)
         self._compare_with_popularity(loader.best)
         return {
             "train": list(self._epochs.values()),
@@ -301,10 +309,12 @@ class Run:
         """Counts a failure for the current batch. Returns whether the loop should start again."""
         if not may_be_caused_by_batch(error):
             return False
-        # The ranks of a group cannot leave a step on their own, and CUDA does not recover.
-        can_retry = self._group is None and "CUDA error" not in str(error)
-        counted = self._step.require_job().report_failure(can_retry)
-        if counted is None or not can_retry:
+        native = self._step.require_job()
+        # CUDA does not recover.
+        if is_fatal := "CUDA error" in str(error):
+            native.set_retries(False)
+        counted = native.report_failure()
+        if counted is None or self._group is not None or is_fatal:
             return False
         self._step.discard()
         # A stream's worker may run unattended, so it retries instead of exiting.

@@ -814,17 +814,20 @@ impl Job {
     }
 
     /// See [`engine::Job::report_failure`]. Returns what the failure has counted for, if anything.
-    fn report_failure(&self, py: Python<'_>, retries: bool) -> PyResult<Option<&'static str>> {
+    fn report_failure(&self, py: Python<'_>) -> PyResult<Option<&'static str>> {
         // A loader that is closing holds the state until it has returned its batches.
-        self.with_state(py, move |job, _| {
-            let failure =
-                if retries { job.report_failure_and_retry() } else { job.report_failure() };
-            Ok(match failure? {
+        self.with_state(py, |job, _| {
+            Ok(match job.report_failure()? {
                 Failure::Unrelated => None,
                 Failure::Batch => Some("batch"),
                 Failure::Record => Some("record"),
             })
         })
+    }
+
+    /// See [`engine::Job::set_retries`].
+    fn set_retries(&self, py: Python<'_>, retries: bool) -> PyResult<()> {
+        self.0.get(py).map(|shared| shared.job.set_retries(retries))
     }
 
     fn has_too_many_failures(&self, py: Python<'_>) -> PyResult<bool> {

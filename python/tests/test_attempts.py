@@ -118,7 +118,7 @@ def test_fit_halves_a_batch_that_fails(cluster, name, bad):
     assert len(sizes) <= 2 + 35 * len(bad)
 
 
-def test_a_record_that_ends_a_halving_fit_is_passed_in_the_fifth_start(cluster, name, file):
+def test_a_record_that_ends_a_halving_fit_is_passed(cluster, name, file):
     def work(job):
         def loss(batch):
             if BAD in batch["key"]:
@@ -128,7 +128,7 @@ def test_a_record_that_ends_a_halving_fit_is_passed_in_the_fifth_start(cluster, 
         counter = Counter(job)
         job.fit(counter, file, SCHEMA, loss=loss, **ORDER)
 
-    assert starts_needed(cluster, name, work) == 5
+    assert starts_needed(cluster, name, work) == 4
     assert untrained(cluster, name) == [BAD]
 
 
@@ -168,6 +168,33 @@ def test_a_batch_that_was_fetched_ahead_is_not_at_fault(cluster, name, file):
 
     assert starts_needed(cluster, name, work) == 5
     assert untrained(cluster, name) == [BAD]
+
+
+def test_workers_halve_each_others_batches(cluster, name, tmp_path):
+    keys = list(range(1, 20_481))
+    sizes = []
+
+    def work(worker):
+        def loss(batch):
+            sizes.append(len(batch))
+            if 700 in batch["key"] or 9000 in batch["key"]:
+                raise RecordError
+            return -counter.table(batch["key"]).sum() * 1024 / len(batch)
+
+        for _ in range(5):
+            options = {"worker": worker, "checkpoints": tmp_path, "staleness_correction": False}
+            with suppress(RecordError), cluster.job(name, **options) as job:
+                counter = Counter(job)
+                options = {"batch_size": 1024, "shuffle": False}
+                return job.fit(counter, {"key": keys}, SCHEMA, loss=loss, **options)
+        pytest.fail("the worker does not get past the records")
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(work, range(2)))
+    with cluster.open(name) as job:
+        expected = [int(key not in (700, 9000)) for key in keys]
+        assert counts(job, keys) == pytest.approx(expected, abs=1e-4)
+    assert len(sizes) <= 20 + 2 * 60
 
 
 @pytest.mark.parametrize("stop", [KeyboardInterrupt, SystemExit])

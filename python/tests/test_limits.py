@@ -53,6 +53,7 @@ def classes(count):
         ({"number": [{"column": "x", "length": 16_385}]}, "16384"),
         ({"key": [{"columns": "C1..C100000000"}]}, "100000"),
         ({"key": [HISTORY | {"max_len": 65_537}, {"column": "x", "along": "history"}]}, "65536"),
+        ({"key": [HISTORY | {"max_len": 4_000_000_000}]}, "1048576"),
         ({"where": "(" * 10_000 + "click = 1" + ")" * 10_000}, "32"),
     ],
 )
@@ -66,7 +67,11 @@ def test_a_schema_beyond_a_limit_is_refused(change, limit):
     ("name", "text", "words"),
     [
         ("line.csv", lambda: f"item,click\npen,1\n{'x' * (17 << 20)},0\n", r"byte \d+ .*16 MiB"),
-        ("deep.jsonl", lambda: f'{{"click":1,"item":{"[" * 10_000}{"]" * 10_000}}}\n', "row 1.*64 levels"),
+        (
+            "deep.jsonl",
+            lambda: f'{{"click":1,"item":{"[" * 10_000}{"]" * 10_000}}}\n',
+            "row 1.*64 levels",
+        ),
     ],
 )
 def test_a_record_beyond_a_limit_is_named(tmp_path, name, text, words):
@@ -129,16 +134,18 @@ def test_a_retrievers_evaluation_beyond_its_limit_is_refused(job, monkeypatch):
 def test_slices_beyond_their_exact_range_stay_close(job):
     job.optimizer(downpour.nn.Embedding("item", 2))
     random = np.random.default_rng(0)
-    scores = random.normal(size=60_000).astype(np.float32)
-    rows = rows_of(len(scores), x=scores, day=np.maximum(np.arange(len(scores)) - 59_500, 0))
-    rows["click"] = (random.logistic(size=len(scores)) < scores) * 1
+    count = 300_000
+    scores = random.normal(0, 1.5, count).astype(np.float32)
+    index = np.arange(count)
+    rows = rows_of(count, x=scores, day=np.where(index < 1000, index, 0))
+    rows["click"] = (random.logistic(size=count) < 2 * scores - 5) * 1
     schema = SCHEMA | {"number": [{"column": "x"}]}
     report = job.evaluate(rows, schema, lambda batch: batch.numbers[:, 0], slices="day")
     found = report["slices"][0]["metrics"]
     own = rows[rows.day == 0]
     assert found["auc"] == pytest.approx(downpour.metrics.auc(own.x, own.click), abs=1e-4)
     expected = downpour.metrics.average_precision(own.x, own.click)
-    assert found["average_precision"] == pytest.approx(expected, abs=3e-3)
+    assert found["average_precision"] == pytest.approx(expected, abs=1e-4)
 
 
 @pytest.fixture(scope="module")
@@ -215,7 +222,14 @@ def towers(cluster, tmp_path_factory):
         ("infer", lambda: b" " * (9 << 20), "8388608 bytes"),
         ("infer", lambda: request(user=[1], item=np.arange(10_001)), "limit of 10000"),
         ("infer", lambda: request(user=[1], item=np.arange(9000)), "8388608 values"),
+        ("infer", lambda: b'{"other": %s%s}' % (b"[" * 10_000, b"]" * 10_000), "32 levels"),
+        ("infer", lambda: request(user=np.ones((1, 999), int), item=np.arange(8000)), "64 MiB"),
         ("recommend", lambda: b'{"user": {"user": 1}, "k": 10001}', "10000"),
+        (
+            "recommend",
+            lambda: json.dumps({"user": {"user": 1}, "candidates": [*range(10_001)]}).encode(),
+            "10000",
+        ),
         ("recommend", lambda: json.dumps([{"user": {"user": 1}}] * 257).encode(), "256 requests"),
         (
             "recommend",
@@ -230,6 +244,17 @@ def test_a_request_beyond_a_limit_is_refused(towers, route, body, words):
         call(address, f"/v2/models/towers/{route}", body())
     assert error.value.code in (400, 413)
     assert words in error.value.read().decode().replace(",", "")
+
+
+def test_only_the_wanted_outputs_count_for_the_reply(towers):
+    body = json.loads(request(user=[1], item=np.arange(9000))) | {"outputs": [{"name": "score"}]}
+    reply = json.loads(call(towers[0], "/v2/models/towers/infer", json.dumps(body).encode()))
+    assert len(reply["outputs"][0]["data"]) == 9000
+
+
+def test_headers_beyond_their_limit_are_refused(towers):
+    with capped(100, towers[1]), pytest.raises(OSError, match=r"431|reset|pipe"):
+        call(towers[0], "/v2/health/live", Padding="x" * (129 << 10))
 
 
 def test_unread_replies_are_limited_and_dropped(towers):

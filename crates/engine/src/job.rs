@@ -183,16 +183,13 @@ impl Job {
     /// # Errors
     /// Fails inside an async runtime.
     pub fn report_failure(&self) -> Result<Failure> {
-        self.loops().report_failure(false)
+        self.loops().report_failure()
     }
 
-    /// Like [`Job::report_failure`], for a program that starts its loop again after each
-    /// [`Failure::Record`]. That loop tries the batch in halves, which takes far fewer steps.
-    ///
-    /// # Errors
-    /// Fails inside an async runtime.
-    pub fn report_failure_and_retry(&self) -> Result<Failure> {
-        self.loops().report_failure(true)
+    /// Declares whether the program starts its loop again after each [`Failure::Record`]. Its loops
+    /// then try a batch that fails in halves, which takes far fewer steps. Default: false.
+    pub fn set_retries(&self, retries: bool) {
+        self.loops().set_retries(retries);
     }
 
     /// Returns true if the latest training loop has ended with [`Error::TooManyFailures`].

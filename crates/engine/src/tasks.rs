@@ -312,7 +312,7 @@ impl Tasks {
         let follows = streaming.is_some_and(|own| own.follow);
         let worker = loops.connection.worker_name();
         let journal = Journal::open(loops.checkpoint_directory.clone(), &name, view.run, worker);
-        let caught = std::mem::take(&mut *loops.caught.lock());
+        let caught = loops.caught.lock().clone();
         let state = State {
             trials: Arc::new(Trials::new(share_max, follows, journal, caught).into()),
             leases,

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use downpour_predict::Selection;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use hyper::body::Incoming;
@@ -140,8 +139,7 @@ async fn infer(batcher: &Batcher, body: Incoming, call: &Call) -> Result<Reply> 
     if outputs.is_empty() {
         outputs.extend(model.default_outputs());
     }
-    let selection = model.predictor.selection(&outputs);
-    let inputs = inputs(&model, &request, selection, server.config.request_rows_max)?;
+    let inputs = inputs(&model, &request, &outputs, server.config.request_rows_max)?;
     let rows = inputs.rows as i64;
     let is_raw = !request.raw_input_contents.is_empty();
     call.span.int("rows", rows);
@@ -173,7 +171,7 @@ async fn infer(batcher: &Batcher, body: Incoming, call: &Call) -> Result<Reply> 
 fn inputs(
     model: &Arc<Model>,
     request: &ModelInferRequest,
-    selection: Selection,
+    outputs: &[usize],
     rows_max: usize,
 ) -> Result<Inputs> {
     let mut raw = request.raw_input_contents.iter();
@@ -197,7 +195,7 @@ fn inputs(
         add().map_err(|error| error.in_input(&tensor.name))?;
     }
     match raw.len() {
-        0 => builder.finish(selection, rows_max),
+        0 => builder.finish(outputs, rows_max),
         extra => Err(Error::invalid(format!("{extra} raw_input_contents belong to no input"))),
     }
 }

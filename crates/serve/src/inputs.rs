@@ -19,8 +19,10 @@ use crate::error::{Error, Result, quote};
 use crate::json::{Parser, Scalar};
 use crate::model::{LENGTHS, Model, Role, WEIGHTS};
 
-/// The most values that the model may compute for a request. Their JSON takes about 100 MB.
-const OUTPUT_VALUES_MAX: usize = 1 << 23;
+/// The most values of a reply. Their JSON takes about 100 MB.
+const REPLY_VALUES_MAX: usize = 1 << 23;
+/// The most values of all outputs, which a model computes whichever a request wants.
+const COMPUTED_VALUES_MAX: usize = 1 << 25;
 
 /// The shape of an input: `[rows]` or `[rows, width]`, where a width of -1 is ragged.
 #[derive(Clone, Copy, Debug, Default)]
@@ -363,8 +365,9 @@ impl Builder {
     }
 
     /// Checks the inputs against each other and against the columns that `selection` needs.
-    pub(crate) fn finish(self, selection: Selection, rows_max: usize) -> Result<Inputs> {
+    pub(crate) fn finish(self, outputs: &[usize], rows_max: usize) -> Result<Inputs> {
         let Self { mut inputs, mut tensors, unused } = self;
+        let selection = inputs.model.predictor.selection(outputs);
         inputs.selection = selection;
         let model = inputs.model.clone();
         let columns = model.predictor.columns();
@@ -431,14 +434,18 @@ impl Builder {
             inputs.columns.push(Column { values, is_list, weights });
         }
         inputs.rows = first.map_or(1, |(_, rows)| rows);
-        let width: usize = model.predictor.outputs().iter().map(|output| output.width).sum();
-        if inputs.rows * width > OUTPUT_VALUES_MAX {
-            let message = format!(
-                "{} rows with {width} outputs each exceed the limit of {OUTPUT_VALUES_MAX} values; \
-                 split the request",
-                inputs.rows
-            );
-            return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
+        let all = model.predictor.outputs();
+        let wanted: usize = outputs.iter().map(|&at| all[at].width).sum();
+        let computed: usize = all.iter().map(|output| output.width).sum();
+        for (width, limit) in [(wanted, REPLY_VALUES_MAX), (computed, COMPUTED_VALUES_MAX)] {
+            if inputs.rows * width > limit {
+                let message = format!(
+                    "{} rows with {width} outputs each exceed the limit of {limit} values; split \
+                     the request",
+                    inputs.rows
+                );
+                return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
+            }
         }
         Ok(inputs)
     }

@@ -128,7 +128,9 @@ impl<'a> Parser<'a> {
 
     fn skip_within(&mut self, depth: usize) -> Result<()> {
         match self.peek() {
-            Some(b'[' | b'{') if depth == 0 => Err(self.expected("less deeply nested values")),
+            Some(b'[' | b'{') if depth == 0 => {
+                Err(self.expected(&format!("less deeply nested values, within {DEPTH_MAX} levels")))
+            }
             Some(b'[') => self.array(|parser| parser.skip_within(depth - 1)),
             Some(b'{') => self.object(|parser, _| parser.skip_within(depth - 1)),
             _ => self.scalar().map(drop),

@@ -23,7 +23,7 @@ use tracing::{debug, warn};
 
 use crate::batcher::Batcher;
 use crate::group::messages::{ROWS_ROUTE, SEARCH_ROUTE, STATUS_ROUTE};
-use crate::replies::Reply;
+use crate::replies::{BUFFER_BYTES, Reply};
 use crate::server::Server;
 use crate::{group, grpc, rest, transport};
 
@@ -40,9 +40,6 @@ const PEER_ROUTES: [&str; 3] = [STATUS_ROUTE, ROWS_ROUTE, SEARCH_ROUTE];
 
 /// Time that a closing connection gets to deliver its last response.
 const LINGER: Duration = Duration::from_secs(1);
-
-/// The most unsent bytes in each buffer of a connection, where no limit counts them.
-const BUFFER_BYTES: usize = 64 << 10;
 
 struct Thread {
     runtime: tokio::runtime::Handle,
@@ -114,16 +111,22 @@ async fn connect(
 ) -> anyhow::Result<()> {
     let stream = TcpStream::from_std(stream?)?;
     stream.set_nodelay(true)?;
-    // The kernel would take megabytes, and count them as the container's memory. This is optional.
+    let limit = Duration::from_millis(batcher.server.config.read_timeout_ms);
     #[cfg(target_os = "linux")]
-    let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(BUFFER_BYTES as u32);
+    {
+        // A kernel that lacks these options serves well enough without them.
+        let socket = socket2::SockRef::from(&stream);
+        // It would take megabytes of unread replies, and count them as the container's memory.
+        _ = socket.set_tcp_notsent_lowat(BUFFER_BYTES as u32);
+        // This ends a connection that takes no more bytes, and so frees the buffers of its streams.
+        _ = socket.set_tcp_user_timeout(Some(limit));
+    }
     // A late connection, such as that of a peer, stays open until the end of the drain.
     let stopping = match batcher.server.closing.is_cancelled() {
         true => batcher.server.node.shutdown.token().child_token(),
         false => batcher.server.closing.child_token(),
     };
     let Some(tls) = tls else { return converse(batcher, stream, stopping).await };
-    let limit = Duration::from_millis(batcher.server.config.read_timeout_ms);
     match stopping.run_until_cancelled(timeout(limit, tls.accept(stream))).await {
         Some(stream) => converse(batcher, stream?.context("TLS handshake")?, stopping).await,
         None => Ok(()),

@@ -19,8 +19,11 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::server::queue_full;
 
-/// A connection gets a larger reply in pieces of this size, so that its buffers stay small.
+/// The most unsent bytes in each buffer of a connection. A larger reply enters them in chunks.
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 const CHUNK_BYTES: usize = 16 << 10;
+/// A reply of this size takes no more memory than its stream does, and is not counted.
+const UNCOUNTED_BYTES_MAX: usize = 1 << 10;
 
 pub(crate) type Reply = Response<ReplyBody>;
 
@@ -36,6 +39,8 @@ struct Held {
     /// It is `None` once the client has stalled.
     unsent: Arc<Mutex<Option<Unsent>>>,
     length: usize,
+    /// The share of the chunks that the connection has taken and not sent.
+    buffered: Arc<OwnedSemaphorePermit>,
     /// Set for each chunk, to tell that the connection is not idle.
     progress: Option<Arc<AtomicBool>>,
     _watch: AbortOnDropHandle<()>,
@@ -45,6 +50,18 @@ struct Unsent {
     content: Bytes,
     last_read: Instant,
     _permit: OwnedSemaphorePermit,
+}
+
+/// Bytes that count until the connection has sent them. HTTP/2 buffers those of each stream.
+struct Counted {
+    content: Vec<u8>,
+    _permit: Arc<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.content
+    }
 }
 
 /// Limits the memory of all unsent replies to `--queue-bytes`.
@@ -68,21 +85,27 @@ impl Replies {
     pub(crate) fn hold(&self, mut reply: Reply) -> Result<Reply> {
         let body = reply.body_mut();
         let length = body.content.len();
-        if length <= CHUNK_BYTES {
+        if length <= UNCOUNTED_BYTES_MAX {
             return Ok(reply);
         }
         let bytes = u32::try_from(length.min(self.bytes_max / 2)).unwrap_or(u32::MAX);
         let permit = self.bytes.clone().try_acquire_many_owned(bytes).ok();
         let permit = permit.filter(|_| self.bytes.available_permits() >= bytes as usize);
-        let permit = permit.ok_or_else(|| queue_full("unread replies fill --queue-bytes"))?;
+        let mut permit = permit.ok_or_else(|| queue_full("unread replies fill --queue-bytes"))?;
         // The buffer in which it was written may have twice the size.
         let mut content = Vec::from(std::mem::take(&mut body.content));
         content.shrink_to_fit();
+        if length <= BUFFER_BYTES {
+            body.content = Bytes::from_owner(Counted { content, _permit: permit.into() });
+            return Ok(reply);
+        }
+        let buffered = permit.split(BUFFER_BYTES.min(permit.num_permits()));
+        let buffered = buffered.expect("the permit has that many bytes").into();
         let unsent = Unsent { content: content.into(), last_read: Instant::now(), _permit: permit };
         let unsent = Arc::new(Mutex::new(Some(unsent)));
         let watch = tokio::spawn(drop_when_stalled(unsent.clone(), self.timeout));
-        body.held =
-            Some(Held { unsent, length, progress: None, _watch: AbortOnDropHandle::new(watch) });
+        let watch = AbortOnDropHandle::new(watch);
+        body.held = Some(Held { unsent, length, buffered, progress: None, _watch: watch });
         Ok(reply)
     }
 }
@@ -120,7 +143,8 @@ impl Held {
             io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading its reply")
         })?;
         // A slice would keep the whole reply in memory.
-        let chunk = Bytes::copy_from_slice(&unsent.content[..self.length.min(CHUNK_BYTES)]);
+        let content = unsent.content[..self.length.min(CHUNK_BYTES)].to_vec();
+        let chunk = Bytes::from_owner(Counted { content, _permit: self.buffered.clone() });
         unsent.content.advance(chunk.len());
         unsent.last_read = Instant::now();
         self.length -= chunk.len();

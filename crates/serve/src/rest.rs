@@ -283,7 +283,7 @@ fn decode(
         wanted.outputs.extend(model.default_outputs().map(|output| (output, None)));
     }
     let outputs = Vec::from_iter(wanted.outputs.iter().map(|output| output.0));
-    Ok((builder.finish(model.predictor.selection(&outputs), rows_max)?, wanted))
+    Ok((builder.finish(&outputs, rows_max)?, wanted))
 }
 
 /// Reads an object of parameters, and returns the boolean `name` if it has one.

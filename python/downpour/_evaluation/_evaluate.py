@@ -38,8 +38,12 @@ Predict = Callable[[Batch], Tensor | Mapping[str, Tensor]]
 
 _BATCH_SIZE_MAX = 4096
 _BATCH_SIZE_MIN = 16
+#: A list must fit into one batch, as it does into the default batch of training.
+_LIST_BATCH_SIZE_MIN = 1024
 #: The working memory of a default batch, in floats.
 _BATCH_FLOATS = 1 << 26
+#: A longer `max_len` of a pooled feature is a bound for outliers, and not the usual length.
+_POOLED_KEYS = 256
 _CUTOFF_DEFAULT = 10
 
 
@@ -49,15 +53,18 @@ class _IsRetrieverError(Exception):
 
 def batch_size(schema: Schema | None) -> int:
     """Returns the default number of rows in a batch, for which a model needs about 256 MiB."""
-    # A list must fit into one batch.
-    if schema is None or "group" in schema.spec:
+    if schema is None:
         return _BATCH_SIZE_MAX
     # A layer keeps several tensors of its input's size, and attention one for each pair of items.
     floats = 4 * sum(schema.output_widths)
     for feature in schema.features:
-        length = (feature.max_len or 1) if feature.pooling == "padded" else 1
-        floats += 8 * length * feature.dim + 2 * length**2
-    return max(min(_BATCH_FLOATS // max(floats, 1), _BATCH_SIZE_MAX), _BATCH_SIZE_MIN)
+        length = feature.max_len or 1
+        if feature.pooling == "padded":
+            floats += 8 * length * feature.dim + 2 * length**2
+        else:
+            floats += (8 + min(length, _POOLED_KEYS)) * feature.dim
+    smallest = _LIST_BATCH_SIZE_MIN if "group" in schema.spec else _BATCH_SIZE_MIN
+    return max(min(_BATCH_FLOATS // max(floats, 1), _BATCH_SIZE_MAX), smallest)
 
 
 def validator(

@@ -84,8 +84,9 @@ class Rankings:
         _, first_rows, owner_of = np.unique(owners, return_index=True, return_inverse=True)
         is_apart = codes != codes[first_rows][owner_of]
         if count := len(np.unique(owner_of[is_apart])):
+            scope = " in one batch" if self._has_lists else ""
             raise UsageError(
-                f"the slices of {column!r} split {count:,} of {len(first_rows):,} {self._unit}, "
-                "but a metric at k ranks all rows of each; slice by a column that is the same for "
-                "those rows, or pass k=[] to get only the metrics of single rows"
+                f"the slices of {column!r} split {count:,} of {len(first_rows):,} {self._unit}"
+                f"{scope}, but a metric at k ranks all rows of each; slice by a column that is the "
+                "same for those rows, or pass k=[] to get only the metrics of single rows"
             )

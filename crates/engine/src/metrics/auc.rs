@@ -83,11 +83,17 @@ impl Auc {
         let mut positive = 0.0;
         let mut negative = 0.0;
         let mut precision = Mean::default();
+        let positives = all.bins.iter().map(|(_, [_, weight])| *weight);
+        let lightest = positives.filter(|&weight| weight > 0.0).fold(f64::INFINITY, f64::min);
         for (_, [tied_negative, tied_positive]) in all.bins.into_iter().rev() {
             positive += tied_positive;
             negative += tied_negative;
             if tied_positive > 0.0 {
-                precision.add(positive / (positive + negative), tied_positive);
+                // Scores that have lost bits are no real ties, so half of the others come later.
+                let later = if all.shift > 0 { 0.5 } else { 0.0 };
+                let hits = positive - later * (tied_positive - lightest);
+                let misses = negative - later * tied_negative;
+                precision.add(hits / (hits + misses), tied_positive);
             }
         }
         precision.value().filter(|_| negative > 0.0)

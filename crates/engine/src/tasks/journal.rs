@@ -4,7 +4,8 @@
 //! Such a job returns to a checkpoint from before the failure. The file is in the directory of the
 //! job's checkpoints, and always says what the queue would record if the process ended now.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
+use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -25,7 +26,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Reads the files of all workers.
+    /// Reads the files of all workers whose loops have ended. The others talk to the queue.
     pub(super) fn open(directory: Option<PathBuf>, job: &str, run: u64, worker: &str) -> Self {
         let prefix = format!("{}{run:016x}-", job_prefix(job));
         let name = format!("{prefix}{:016x}", salt(worker));
@@ -64,6 +65,7 @@ impl Journal {
         let Some(directory) = &self.directory else { return };
         if self.file.is_none() {
             self.file = File::create(directory.join(&self.name)).ok();
+            _ = self.file.as_ref().map(File::try_lock);
         }
         let Some(file) = &self.file else { return };
         let trying = trying();
@@ -77,6 +79,7 @@ impl Journal {
     pub(super) fn close(&mut self) {
         if !self.failed.suspects.is_empty() {
             self.write(Vec::new);
+            _ = self.file.as_ref().map(File::unlock);
         } else if let Some((_, directory)) = self.file.take().zip(self.directory.as_ref()) {
             _ = fs::remove_file(directory.join(&self.name));
         }
@@ -97,7 +100,12 @@ fn job_prefix(job: &str) -> String {
 }
 
 fn read(path: &Path) -> Option<Vec<Suspect>> {
-    let text = fs::read_to_string(path).ok()?;
+    let file = File::open(path).ok()?;
+    // What a running loop is trying has not failed.
+    if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
+        return None;
+    }
+    let text = io::read_to_string(file).ok()?;
     // The rest is left from a longer list.
     let suspects: Vec<v1::Suspect> = serde_json::from_str(text.lines().next()?).ok()?;
     suspects.into_iter().map(|suspect| suspect.try_into().ok()).collect()

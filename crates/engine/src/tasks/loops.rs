@@ -33,8 +33,8 @@ pub(crate) struct Loops {
     pub(super) checkpoint_directory: Option<PathBuf>,
     /// The loop that a failure of the program counts for.
     latest: Mutex<Option<Arc<Tasks>>>,
-    /// What the next loop may try in halves, because the program repeats it after each failure.
-    pub(super) caught: Mutex<Vec<Suspect>>,
+    /// What the next loop may try in halves. It is `None` unless the program retries.
+    pub(super) caught: Mutex<Option<Vec<Suspect>>>,
     /// The sequence counter for task requests.
     pub(super) request_seq: Arc<AtomicU64>,
     /// Number of training steps that were handed out and have not finished.
@@ -87,13 +87,16 @@ impl Loops {
     }
 
     /// See [`Job::report_failure`](crate::Job::report_failure).
-    pub(crate) fn report_failure(&self, retries: bool) -> Result<Failure> {
+    pub(crate) fn report_failure(&self) -> Result<Failure> {
         let Some(tasks) = self.latest.lock().clone() else { return Ok(Failure::Unrelated) };
-        let (failure, caught) = tasks.fail(retries);
-        *self.caught.lock() = caught;
+        let failure = tasks.fail(&mut self.caught.lock());
         self.connection.cluster().block_on(self.close())?;
         tasks.report_failures(&self.connection);
         Ok(failure)
+    }
+
+    pub(crate) fn set_retries(&self, retries: bool) {
+        *self.caught.lock() = retries.then(Vec::new);
     }
 
     /// Forgets the failures of earlier jobs that had this job's name and location.

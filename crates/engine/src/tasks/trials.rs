@@ -49,7 +49,7 @@ pub(crate) struct TaskSuspects {
     task: u64,
     key: u64,
     suspects: Vec<Suspect>,
-    /// The rows that have failed in this process, which can therefore try them in halves.
+    /// The rows whose failure a worker has survived, if this one can try them in halves.
     caught: Vec<Range<u64>>,
 }
 
@@ -131,7 +131,8 @@ pub(crate) struct Trials {
     failed: Vec<Suspect>,
     acquitted: Option<u64>,
     /// What has failed twice or more in this loop and in those that it repeats, by the task's key.
-    caught: Vec<Suspect>,
+    /// It is `None` unless the program retries.
+    caught: Option<Vec<Suspect>>,
     /// Whether the latest failure has added to that.
     is_halving: bool,
     /// The report in the latest request.
@@ -156,7 +157,7 @@ impl Trials {
         share_max: f64,
         follows: bool,
         journal: Journal,
-        caught: Vec<Suspect>,
+        caught: Option<Vec<Suspect>>,
     ) -> Self {
         Self { share_max, follows, journal, caught, is_answered: true, ..Self::default() }
     }
@@ -202,10 +203,10 @@ impl Trials {
     }
 
     /// Returns the oldest `batches` of `held` after a failure.
-    fn blamed(held: &VecDeque<(u64, Trial)>, batches: usize) -> Vec<Trial> {
+    fn blamed(held: &VecDeque<(u64, Trial)>, batches: usize, retries: bool) -> Vec<Trial> {
         let mut blamed: Vec<Trial> = Vec::new();
         for (_, trial) in held.iter().take(batches) {
-            let suspect = trial.after_failure();
+            let suspect = trial.after_failure(retries);
             if !blamed.last_mut().is_some_and(|last| last.suspect.absorb(&suspect)) {
                 blamed.push(Trial { suspect, ..*trial });
             }
@@ -216,7 +217,7 @@ impl Trials {
 
     fn write_journal(&mut self) {
         let computed = self.computed();
-        let trying = || Self::blamed(&self.held, computed).iter().map(by_key).collect();
+        let trying = || Self::blamed(&self.held, computed, false).iter().map(by_key).collect();
         if !self.has_ended {
             self.journal.write(trying);
         }
@@ -227,7 +228,7 @@ impl Trials {
         if !self.holds_suspects() {
             return Vec::new();
         }
-        let blamed = Self::blamed(&self.held, self.computed());
+        let blamed = Self::blamed(&self.held, self.computed(), false);
         blamed.iter().map(|trial| (&trial.suspect).into()).collect()
     }
 
@@ -242,15 +243,17 @@ impl Trials {
 
     /// Counts a failure for the oldest `batches` that the program holds.
     fn count_failure(&mut self, batches: usize) {
-        let blamed = Self::blamed(&self.held, batches);
+        let blamed = Self::blamed(&self.held, batches, self.caught.is_some());
         self.is_halving = false;
         for (_, trial) in self.held.drain(..batches) {
-            if trial.after_failure().failures == DIVIDED_FROM {
+            if let Some(caught) = &mut self.caught
+                && trial.after_failure(true).failures == DIVIDED_FROM
+            {
                 self.is_halving = true;
-                self.caught.push(by_key(&trial));
+                caught.drain(..caught.len().saturating_sub(SUSPECTS_MAX));
+                caught.push(by_key(&trial));
             }
         }
-        self.caught.drain(..self.caught.len().saturating_sub(SUSPECTS_MAX));
         for trial in blamed {
             let is_known = trial.suspect.failures > DIVIDED_FROM || self.counts.total > 0;
             self.outcome = if is_known { Failure::Record } else { Failure::Batch };
@@ -322,8 +325,17 @@ impl Trials {
 }
 
 impl Trial {
-    fn after_failure(&self) -> Suspect {
-        if self.is_half { self.suspect.clone() } else { self.suspect.after_failure() }
+    /// Returns the rows after a failure, which the program `retries` or does not survive.
+    fn after_failure(&self, retries: bool) -> Suspect {
+        if retries && self.is_half {
+            return self.suspect.clone();
+        }
+        let mut suspect = self.suspect.after_failure();
+        // Only skipped records are counted, so this can tell the other workers not to try halves.
+        if !retries && suspect.failures == DIVIDED_FROM {
+            suspect.records = 0;
+        }
+        suspect
     }
 }
 
@@ -346,9 +358,13 @@ impl Tasks {
         let stored = trials.journal.suspects().iter().filter(|suspect| suspect.task == key);
         let stored = Vec::from_iter(stored.map(|suspect| Suspect { task, ..suspect.clone() }));
         let known = trials.known.iter().filter(|suspect| suspect.task == task);
-        let suspects = known.chain(&stored).cloned().collect();
+        let suspects = Vec::from_iter(known.chain(&stored).cloned());
         trials.failed.extend(stored);
-        let caught = trials.caught.iter().filter(|caught| caught.task == key);
+        let caught = trials.caught.iter().flat_map(|own| {
+            let of_all =
+                suspects.iter().filter(|one| one.failures == DIVIDED_FROM && one.records > 0);
+            own.iter().filter(|one| one.task == key).chain(of_all)
+        });
         let caught = caught.map(|caught| caught.rows.clone()).collect();
         TaskSuspects { task, key, suspects, caught }
     }
@@ -402,16 +418,17 @@ impl Tasks {
         Ok(())
     }
 
-    /// Counts a failure of the program. If it `retries`, also returns what the next loop may halve.
-    pub(super) fn fail(&self, retries: bool) -> (Failure, Vec<Suspect>) {
+    /// Counts a failure of the program. If it retries, `caught` gets what the next loop may halve.
+    pub(super) fn fail(&self, caught: &mut Option<Vec<Suspect>>) -> Failure {
         let trials = self.trials();
         let mut trials = trials.lock();
-        let caught = |trials: &mut Trials| std::mem::take(&mut trials.caught);
-        match trials.fail() {
-            failure if !retries => (failure, Vec::new()),
-            Failure::Batch if trials.is_halving => (Failure::Record, caught(&mut trials)),
-            failure => (failure, caught(&mut trials)),
+        trials.caught.take_if(|_| caught.is_none());
+        let failure = trials.fail();
+        if trials.caught.is_none() {
+            return failure;
         }
+        caught.clone_from(&trials.caught);
+        if failure == Failure::Batch && trials.is_halving { Failure::Record } else { failure }
     }
 
     /// Sends the failures that the queue has yet to hear of. The lease loop must have ended.
@@ -456,8 +473,7 @@ mod tests {
         let suspect = Suspect { task: 0, rows: 0..1, failures: 4, records: 1 };
         let trial = Trial { suspect, key: 0, ends_task: true, list_rows: 1, is_half: false };
         for (tasks, follows, stops) in [(1, false, true), (2, false, false), (1, true, false)] {
-            let trials =
-                Trials { tasks, ..Trials::new(0.01, follows, Journal::default(), Vec::new()) };
+            let trials = Trials { tasks, ..Trials::new(0.01, follows, Journal::default(), None) };
             assert_eq!(trials.excess(&trial, false).is_some(), stops);
         }
     }

@@ -36,6 +36,7 @@ use crate::{Error, Result, Salt};
 pub const ENCODING: u32 = 2;
 /// Maximum `length` of a number that is a list.
 pub const LENGTH_MAX: u32 = 16_384;
+const PADDED_LEN_MAX: u32 = 1 << 20;
 
 /// A validated schema, with defaults applied and column ranges expanded.
 #[derive(Clone, Debug, PartialEq)]
@@ -518,6 +519,12 @@ fn features(spec: &Spec, budget: &mut Budget) -> Result<Vec<Feature>> {
             if key.max_len == Some(0) || (pooling == Pooling::Padded && key.max_len.is_none()) {
                 return Err(Error::schema(format!(
                     "feature {name:?}: max_len must be set to a positive value"
+                )));
+            }
+            if pooling == Pooling::Padded && key.max_len > Some(PADDED_LEN_MAX) {
+                return Err(Error::schema(format!(
+                    "feature {name:?}: max_len must be at most {PADDED_LEN_MAX} for a padded \
+                     feature, because each row takes that many keys"
                 )));
             }
             if key.keep == Keep::Last && key.max_len.is_none() {

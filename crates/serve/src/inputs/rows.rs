@@ -1,6 +1,6 @@
 //! Turns rows that are JSON objects into one input for each column.
 
-use downpour_predict::{ColumnKind, Selection};
+use downpour_predict::ColumnKind;
 use http::StatusCode;
 
 use super::datatype::append_text;
@@ -152,9 +152,10 @@ impl Rows {
     }
 
     /// Checks that every row has the columns of `selection`, and returns their inputs.
-    pub(crate) fn finish(self, selection: Selection) -> Result<Inputs> {
+    pub(crate) fn finish(self, outputs: &[usize]) -> Result<Inputs> {
         let Self { mut builder, columns, count, count_max } = self;
         let model = builder.inputs.model.clone();
+        let selection = model.predictor.selection(outputs);
         let mut shape = Shape::default();
         shape.push(count as i64);
         for (column, mut cells) in model.predictor.columns().iter().zip(columns) {
@@ -189,7 +190,7 @@ impl Rows {
                 add(&format!("{name}{WEIGHTS}"), Datatype::Float(8), &cells.weights, &cells.ends)?;
             }
         }
-        builder.finish(selection, count_max)
+        builder.finish(outputs, count_max)
     }
 }
 

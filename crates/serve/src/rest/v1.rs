@@ -114,7 +114,7 @@ fn decode(model: &Arc<Model>, body: &[u8], rows_max: usize) -> Result<(Inputs, V
         "" | DEFAULT_SIGNATURE => Vec::from_iter(model.default_outputs()),
         name => vec![model.output(name, std::iter::empty())?],
     };
-    Ok((rows.finish(model.predictor.selection(&outputs))?, outputs))
+    Ok((rows.finish(&outputs)?, outputs))
 }
 
 /// As in TensorFlow Serving, a row's prediction is an object only if there are several outputs.

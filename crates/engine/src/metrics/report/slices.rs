@@ -5,12 +5,13 @@ use downpour_features::Encoded;
 use serde::Serialize;
 
 use super::{Accumulator, Scorer, Scores};
+use crate::metrics::auc::BINS_MAX;
 use crate::metrics::{ClassMetrics, log_loss_of_logit};
 use crate::{Error, Result};
 
 /// The distinct scores that all slices keep together for their AUCs, at 48 bytes each.
-const ALL_BINS: usize = 1 << 19;
-/// Each AUC may keep this many, however many there are.
+const ALL_BINS: usize = 1 << 20;
+/// Each AUC may keep up to this many, however many there are.
 const BINS_MIN: usize = 256;
 /// The most AUCs, of which a slice has one for each label or class.
 const CURVES_MAX: usize = 1 << 16;
@@ -120,13 +121,26 @@ impl SliceScorer {
                 }
             }
         }
+        self.divide_memory();
         Ok(())
     }
 
-    /// Creates the slices that are new in `codes`, and divides the memory among all.
+    /// Gives all AUCs the same limit, so that large slices get what small ones do not need.
+    fn divide_memory(&mut self) {
+        let needed = |bins: usize| -> usize {
+            let all = self.columns.iter().flatten().flatten();
+            all.map(|(own, _)| own.width() * bins.min(own.covered_rows as usize)).sum()
+        };
+        let mut bins = BINS_MAX;
+        while bins > BINS_MIN && needed(bins) > ALL_BINS {
+            bins /= 2;
+        }
+        self.columns.iter_mut().flatten().flatten().for_each(|(metrics, _)| metrics.limit(bins));
+    }
+
+    /// Creates the slices that are new in `codes`.
     fn open(&mut self, whole: &Scorer, codes: &[Vec<u64>], width: usize) -> Result<()> {
         self.columns.resize_with(codes.len(), Vec::new);
-        let known = self.curves;
         for (slices, codes) in self.columns.iter_mut().zip(codes) {
             for code in codes.iter().map(|&code| code as usize) {
                 slices.resize_with(slices.len().max(code + 1), Vec::new);
@@ -143,12 +157,6 @@ impl SliceScorer {
                 let blanks = whole.labels.iter().map(|(_, metrics)| metrics.blank());
                 slices[code] = blanks.map(|metrics| (metrics, Sums::default())).collect();
             }
-        }
-        if self.curves > known {
-            // A power of two fills a vector that doubles.
-            let bins = 1 << (ALL_BINS / self.curves).max(BINS_MIN).ilog2();
-            let all = self.columns.iter_mut().flatten().flatten();
-            all.for_each(|(metrics, _)| metrics.limit(bins));
         }
         Ok(())
     }
