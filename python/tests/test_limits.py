@@ -5,7 +5,7 @@ import re
 import socket
 import time
 import urllib.error
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -162,7 +162,7 @@ def din(cluster, tmp_path_factory):
     return path
 
 
-def request(**columns):
+def request(output=None, **columns):
     inputs = [
         {
             "name": name,
@@ -172,7 +172,8 @@ def request(**columns):
         }
         for name, data in columns.items()
     ]
-    return json.dumps({"inputs": inputs}).encode()
+    wanted = [{"name": output, "parameters": {"binary_data": True}}] if output else []
+    return json.dumps({"inputs": inputs, "outputs": wanted}).encode()
 
 
 def server_of(path):
@@ -204,7 +205,7 @@ def test_scores_do_not_depend_on_how_rows_are_cut(din, tmp_path):
 def towers(cluster, tmp_path_factory):
     """A server of a retriever with long vectors, as its address and its process."""
     directory = tmp_path_factory.mktemp("towers")
-    schema = {"dim": 512, "user": "user", "key": [{"columns": ["user", "item"]}]}
+    schema = {"dim": 2048, "user": "user", "key": [{"columns": ["user", "item"]}]}
     with cluster.job("towers", shards=1) as job:
         job.fit(downpour.models.TwoTower(schema, "item"), rows_of(64), epochs=1)
         job.export(directory / "model")
@@ -221,7 +222,8 @@ def towers(cluster, tmp_path_factory):
     [
         ("infer", lambda: b" " * (9 << 20), "8388608 bytes"),
         ("infer", lambda: request(user=[1], item=np.arange(10_001)), "limit of 10000"),
-        ("infer", lambda: request(user=[1], item=np.arange(9000)), "8388608 values"),
+        ("infer", lambda: request("item", item=np.arange(4100)), "8388608 values"),
+        ("infer", lambda: request(user=[1], item=np.arange(9000)), "33554432 values"),
         ("infer", lambda: b'{"other": %s%s}' % (b"[" * 10_000, b"]" * 10_000), "32 levels"),
         ("infer", lambda: request(user=np.ones((1, 999), int), item=np.arange(8000)), "64 MiB"),
         ("recommend", lambda: b'{"user": {"user": 1}, "k": 10001}', "10000"),
@@ -247,9 +249,9 @@ def test_a_request_beyond_a_limit_is_refused(towers, route, body, words):
 
 
 def test_only_the_wanted_outputs_count_for_the_reply(towers):
-    body = json.loads(request(user=[1], item=np.arange(9000))) | {"outputs": [{"name": "score"}]}
-    reply = json.loads(call(towers[0], "/v2/models/towers/infer", json.dumps(body).encode()))
-    assert len(reply["outputs"][0]["data"]) == 9000
+    body = request(user=[1], item=np.arange(2100))
+    reply = json.loads(call(towers[0], "/v2/models/towers/infer", body))
+    assert len(reply["outputs"][0]["data"]) == 2100
 
 
 def test_headers_beyond_their_limit_are_refused(towers):
@@ -261,8 +263,7 @@ def test_unread_replies_are_limited_and_dropped(towers):
     address, _ = towers
 
     def vectors(items):
-        wanted = {"outputs": [{"name": "item", "parameters": {"binary_data": True}}]}
-        return json.dumps(json.loads(request(item=np.arange(items) % 7)) | wanted).encode()
+        return request("item", item=np.arange(items) % 7)
 
     def ask(body):
         host, port = address.split(":")
@@ -275,8 +276,12 @@ def test_unread_replies_are_limited_and_dropped(towers):
 
     with ExitStack() as clients:
         # Each reply has 3 MiB, and must leave as much free.
-        stalled, code = ask(vectors(1536))
-        assert (code, ask(vectors(1536))[1]) == (200, 429)
+        stalled, code = ask(vectors(384))
+        assert (code, ask(vectors(384))[1]) == (200, 429)
         assert ask(vectors(20))[1] == ask(vectors(1))[1] == 200
-        eventually(lambda: time.sleep(1) or ask(vectors(1536))[1] == 200)
-        assert sum(map(len, iter(lambda: stalled.recv(1 << 16), b""))) < 1 << 20
+        eventually(lambda: time.sleep(1) or ask(vectors(384))[1] == 200)
+        received = 0
+        with suppress(ConnectionResetError):
+            while part := stalled.recv(1 << 16):
+                received += len(part)
+        assert received < 1 << 20
