@@ -499,19 +499,19 @@ impl Staged {
     /// Writes and checks `dense.onnx`. Returns the model, unless only weights are exported.
     fn add_network(&mut self) -> Result<Option<Predictor>> {
         let Some(graph) = self.options.graph.take() else { return Ok(None) };
-        let dense = self.export()?.dense()?;
+        let mut dense = self.export()?.dense()?;
         let weight = |name: &String| {
             let absent =
                 "the model uses it, but the checkpoint lacks it; export a later checkpoint";
-            let tensor = dense.get(name);
+            let tensor = dense.remove(name);
             let tensor =
                 tensor.ok_or_else(|| Error::model(format!("variable {name:?}"), absent))?;
             Ok(TensorProto::floats(name, &tensor.shape, &tensor.values))
         };
-        let weights = graph.weights.iter().map(weight).collect::<Result<Vec<_>>>()?;
-        self.summary.check_difference = onnx::verify(&graph, &weights)?;
+        let mut weights = graph.weights.iter().map(weight).collect::<Result<Vec<_>>>()?;
         let onnx::Files { model, data } = onnx::bind(&graph.template, &weights);
-        drop((dense, weights));
+        // The check needs only their shapes, and each copy of a large network takes gigabytes.
+        weights.iter_mut().for_each(|weight| weight.raw_data = Vec::new());
         self.write_file(ONNX_FILE, model)?;
         if let Some(data) = data {
             self.write_file(onnx::DATA_FILE, data)?;
@@ -519,6 +519,7 @@ impl Staged {
             let info = seal(&path, None).map_err(Error::io(&path))?;
             self.features.files.insert(onnx::DATA_FILE.into(), info);
         }
+        self.summary.check_difference = onnx::verify(&graph, &weights)?;
         let template_bytes = graph.template.len();
         let graph = Graph { template: Vec::new(), ..graph };
         // The graph has a copy of the check.

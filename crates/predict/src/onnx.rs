@@ -92,8 +92,8 @@ pub(crate) fn verify(graph: &Graph, weights: &[TensorProto]) -> Result<Option<f3
         let shape = Vec::from_iter(weight.dims.iter().map(|&length| length as u64));
         TensorProto::floats(&weight.name, &shape, &probe(&weight.name, &shape, true))
     };
-    let network =
-        Network::new(bind(&graph.template, &Vec::from_iter(weights.iter().map(synthetic))))?;
+    let files = bind(&graph.template, &Vec::from_iter(weights.iter().map(synthetic)));
+    let network = Network::new(files)?;
     let feed = network.inputs().iter().map(|input| match check.keys.get(&input.name) {
         Some(keys) => Values::Keys(keys.clone()),
         None => Values::Floats(probe(&input.name, &[(check.rows * input.width) as u64], false)),
