@@ -176,13 +176,14 @@ def test_deepfm_sums_the_products_of_all_pairs(job, data):
     job.fit(model, data, batch_size=50)
     [batch] = downpour.Dataset(data, schema)
     rows = [torch.tensor(job.table(name).read(batch[name])) for name in ("user", "item", "click")]
+    factors = [row[:, 1:] for row in rows]
     for index, unknown in enumerate(model.unknown.scaled().view(3, 4)):
         shares = (0.065 - rows[index].abs().amax(1, keepdim=True)) / 0.02
         rows[index] = rows[index] + shares.clamp(0, 1) * unknown
     vectors = [row[:, 1:] for row in rows]
     numbers = model.numbers(batch)
     expected = sum(row[:, 0] for row in rows) + numbers @ model.number_weights
-    expected += sum((left * right).sum(1) for left, right in itertools.combinations(vectors, 2))
+    expected += sum((left * right).sum(1) for left, right in itertools.combinations(factors, 2))
     expected += model.deep(torch.cat([*vectors, numbers], 1))[:, 0]
     expected += 0 if model.offsets is None else model.offsets.scaled()
     torch.testing.assert_close(results(model, data), expected)

@@ -108,18 +108,20 @@ class DeepFM(Ranker):
         return inputs.outputs()
 
     def forward(self, batch: Batch) -> Tensor:
-        rows, dense = self._encode(batch)
+        known, unknown, dense = self._encode_terms(batch)
         terms = []  # Each has the shape [batch, outputs].
         if self.tables is not None:
-            rows = rows.unflatten(1, (-1, self.outputs + self.dim))
+            shape = (-1, self.outputs + self.dim)
+            rows = (known + unknown).unflatten(1, shape)
             terms.append(rows[..., : self.outputs].sum(1))
         if self.schema.numbers:
             terms.append((dense.unsqueeze(1) * self.number_weights.view(self.outputs, -1)).sum(2))
         if self.tables is not None:
-            vectors = rows[..., self.outputs :]  # [batch, features, dim]
+            # All IDs are new at first, so their shared vectors would drown the small products.
+            vectors = known.unflatten(1, shape)[..., self.outputs :]  # [batch, features, dim]
             # This is the sum of the dot products of all pairs, in linear time.
             pairs = 0.5 * (vectors.sum(1).square() - vectors.square().sum(1))  # [batch, dim]
             weigh = self.pair_weights
             terms.append(pairs.sum(1, True) if weigh is None else weigh(pairs))
-            dense = torch.cat([vectors.flatten(1), dense], 1)
+            dense = torch.cat([rows[..., self.outputs :].flatten(1), dense], 1)
         return self._results(reduce(torch.add, terms) + self.deep(dense))

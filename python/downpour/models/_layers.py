@@ -80,13 +80,17 @@ class Ranker(ReadyModule):
 
     def _encode(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Returns the `[batch, rows_dim]` embeddings, and the encoded numbers in their type."""
+        known, unknown, numbers = self._encode_terms(batch)
+        return known if self.tables is None else known + unknown, numbers
+
+    def _encode_terms(self, batch: Batch) -> tuple[Tensor, Tensor, Tensor]:
+        """Like `_encode`, with the rows of IDs apart from the vectors for new IDs."""
         if self.tables is None or self.unknown is None:
             numbers = self.numbers(batch).to(next(self.parameters()).dtype)
-            return numbers[:, :0], numbers
+            return numbers[:, :0], numbers[:, :0], numbers
         rows = self.tables(batch.sparse).values()
         share = self._hidden_share(batch, rows, self.unknown.share_max) if self.training else 0.0
-        rows = self.unknown.fill(rows, share)
-        return rows, self.numbers(batch).to(rows.dtype)
+        return *self.unknown.terms(rows, share), self.numbers(batch).to(rows.dtype)
 
     def _hidden_share(self, batch: Batch, rows: Tensor, share_max: float) -> Tensor | float:
         if self.id_dropout is not None:

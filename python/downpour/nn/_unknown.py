@@ -100,15 +100,20 @@ class UnknownVectors(FastWeights):
 
     def fill(self, rows: Tensor, hidden_share: Tensor | float) -> Tensor:
         """Maps embeddings with shape `[batch, sum(dims)]` to the same shape."""
+        kept, added = self.terms(rows, hidden_share)
+        return kept + added
+
+    def terms(self, rows: Tensor, hidden_share: Tensor | float) -> tuple[Tensor, Tensor]:
+        """Returns the terms of `fill`: the embeddings without hidden ones, and what they gain."""
         if not self.is_used:
-            return rows
+            return rows, torch.zeros_like(rows)
         is_hidden = None
         if self.training and len(rows) >= _BATCH_SIZE_MIN:
             is_hidden = hidden_samples(rows, hidden_share, len(self._applies)) & self._applies
         widths = [count * dim for count, dim in self._runs]
         groups = [rows] if len(widths) == 1 else rows.split(widths, 1)
         vectors = [self.scaled()] if len(widths) == 1 else self.scaled().split(widths)
-        parts = []
+        kept, gained = [], []
         first = 0
         for run, own, added in zip(self._runs, groups, vectors, strict=True):
             features = slice(first, first + run[0])
@@ -119,8 +124,11 @@ class UnknownVectors(FastWeights):
             largest = own.detach().abs().amax(2, keepdim=True)
             shares = ((_TRAINED_MIN - largest) / (_TRAINED_MIN - _UNTRAINED_MAX)).clamp(0, 1)
             shares = shares * self._applies[features, None]
-            parts.append((own + shares * added.view(run).to(own.dtype)).flatten(1))
-        return parts[0] if len(parts) == 1 else torch.cat(parts, 1)
+            kept.append(own.flatten(1))
+            gained.append((shares * added.view(run).to(own.dtype)).flatten(1))
+        if len(kept) == 1:
+            return kept[0], gained[0]
+        return torch.cat(kept, 1), torch.cat(gained, 1)
 
 
 class OutOfVocabulary(UnknownVectors):
