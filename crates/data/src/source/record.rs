@@ -190,6 +190,8 @@ impl Outline {
 pub(crate) struct Projection {
     names: Vec<String>,
     positions: foldhash::HashMap<Vec<u8>, usize>,
+    /// The positions of the names that may be paths into nested objects.
+    nested: Vec<usize>,
     /// True if a schema uses the columns. Otherwise a value that no schema could use is null.
     is_strict: bool,
 }
@@ -197,7 +199,8 @@ pub(crate) struct Projection {
 impl Projection {
     pub(crate) fn new(names: Vec<String>, is_strict: bool) -> Self {
         let positions = names.iter().map(|name| name.as_bytes().into()).zip(0..).collect();
-        Self { names, positions, is_strict }
+        let nested = (0..names.len()).filter(|&at| names[at].contains('.')).collect();
+        Self { names, positions, nested, is_strict }
     }
 
     /// Appends the rows of `records`, which come with their indices, to `out` in order.
@@ -208,6 +211,7 @@ impl Projection {
         out: &mut Decoded,
     ) -> Result<()> {
         let mut variants = vec![None; 2 * self.names.len()];
+        let mut own = variants.clone();
         let mut rows = Vec::new();
         for (index, record) in records {
             let row = match self.row(record) {
@@ -217,14 +221,15 @@ impl Projection {
                     continue;
                 }
             };
-            let own = Vec::from_iter(row.iter().flat_map(Value::variants));
+            own.clear();
+            own.extend(row.iter().flat_map(Value::variants));
             let mut pairs = own.iter().zip(&variants);
             if pairs.any(|(own, known)| own.is_some() && known.is_some() && own != known) {
                 out.batches.push(self.batch(source, &rows)?);
                 rows.clear();
                 variants.fill(None);
             }
-            variants.iter_mut().zip(own).for_each(|(known, own)| *known = known.or(own));
+            variants.iter_mut().zip(&own).for_each(|(known, own)| *known = known.or(*own));
             rows.push((index, row));
         }
         if !rows.is_empty() {
@@ -234,10 +239,10 @@ impl Projection {
     }
 
     fn row<'a>(&self, record: Record<'a>) -> std::result::Result<Vec<Value<'a>>, String> {
-        let mut row = Vec::from_iter(self.names.iter().map(|name| match name.contains('.') {
-            true => field(&record, name.as_bytes()),
-            false => Value::Null,
-        }));
+        let mut row = Vec::from_iter(self.names.iter().map(|_| Value::Null));
+        for &position in &self.nested {
+            row[position] = field(&record, self.names[position].as_bytes());
+        }
         for (key, value) in record {
             if let Some(&position) = self.positions.get(&*key) {
                 row[position] = value;
