@@ -136,6 +136,7 @@ nav:
       - Schema and data formats: reference/schema.md
       - Stream sources: reference/streams.md
       - Evaluation reports: reference/evaluation.md
+      - Limits: reference/limits.md
       - Checkpoint format: reference/checkpoint-format.md
       - Export format: reference/export-format.md
       - Compatibility: reference/compatibility.md
