@@ -170,8 +170,8 @@ class Importance:
             raise UsageError(f"the model's output {self.label!r} lacks the shape of that label")
         if self._objective in RANKING_OBJECTIVES:
             ranking = _native.Ranking([int(self._metric.partition("@")[2])])
-            for rows in np.split(np.arange(len(predictions)), targets.list_starts()[1:]):
-                ranking.add(predictions[rows], targets.labels[rows])
+            lengths = np.diff(targets.list_starts(), append=len(predictions))
+            ranking.add_lists(predictions.ravel(), targets.labels, lengths)
             value = ranking.by_name()[name]
         elif self._objective == "regression":
             value = _native.metric(name, [predictions, targets.labels, targets.weights], None)

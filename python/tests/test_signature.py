@@ -111,7 +111,8 @@ def test_a_blend_of_sigmoids_is_a_probability(job, tmp_path):
 @pytest.mark.parametrize(("finish", "kind"), [(free_blend, "probabilities"), (first, "values")])
 def test_labels_refute_a_wrong_inference(cluster, job, tmp_path, finish, kind):
     train(job, Heads(finish), F.mse_loss)
-    assert "the labels' mean is 0.05" in job.evaluate(CLICKS)["warnings"][-1]
+    others = [own for own in job.evaluate(CLICKS)["warnings"] if "model is poor" not in own]
+    assert "the labels' mean is 0.05" in others[-1]
     with cluster.open(job.name) as reopened:
         reopened.attach(Heads(finish))
         for call in (lambda: reopened.evaluate(CLICKS), lambda: mean_score(reopened, tmp_path)):

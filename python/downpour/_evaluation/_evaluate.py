@@ -159,7 +159,7 @@ def evaluate(
         _retrieval.warn_below_popularity(model, report, recalls, "evaluated")
         for message in _baseline.findings(report, plain.schema.labels):
             model.native.warn(message)
-            report["warnings"] = [message, *cast("list[str]", report.get("warnings", []))]
+            report["warnings"] = [*cast("list[str]", report.get("warnings", [])), message]
     return report | {"version": version}
 
 

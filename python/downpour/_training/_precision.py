@@ -93,7 +93,7 @@ class Precision:
                 f"the loss is {loss.item()} in float16, whose largest number is 65,504; pass "
                 'precision="bfloat16", scale large inputs down, or lower the learning rates'
             )
-        if self._overflows == _OVERFLOWS_MAX:
+        if self._overflows >= _OVERFLOWS_MAX:
             raise NonFiniteError(
                 f"the gradients of {_OVERFLOWS_MAX} steps in a row were not finite in float16, "
                 'with any loss scale; pass precision="bfloat16", or lower the learning rates'

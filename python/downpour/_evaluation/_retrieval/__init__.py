@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike, NDArray
 
 from downpour import _native, metrics
 from downpour._base._device import Floats
@@ -135,7 +135,7 @@ class _Targets(NamedTuple):
         return find(self.queries << 32 | self.items, queries << 32 | items)
 
     def slices(
-        self, slicer: Slicer, codes: Indices, of_row: Indices, cutoffs: Sequence[int]
+        self, slicer: Slicer, codes: NDArray[np.int16], of_row: Indices, cutoffs: Sequence[int]
     ) -> Iterator[Slice]:
         """Scores the targets of each slice's rows, whose ranks depend on no other target."""
         members = [rows_by_code(own) for own in codes]
@@ -171,7 +171,7 @@ class Retrieval:
         self._trained = trained if trained and len(trained.counts.keys) else None
         self._parts: list[_Rows] = []
         #: For each batch, the slices of its rows, with shape `[columns, rows]`.
-        self._codes: list[Indices] = []
+        self._codes: list[NDArray[np.int16]] = []
         self._samples = 0
         self._bytes = 0
         self._warnings: list[str] = []
