@@ -515,9 +515,6 @@ impl Staged {
         self.write_file(ONNX_FILE, model)?;
         if let Some(data) = data {
             self.write_file(onnx::DATA_FILE, data)?;
-            let path = self.directory.join(onnx::DATA_FILE);
-            let info = seal(&path, None).map_err(Error::io(&path))?;
-            self.features.files.insert(onnx::DATA_FILE.into(), info);
         }
         self.summary.check_difference = onnx::verify(&graph, &weights)?;
         let template_bytes = graph.template.len();

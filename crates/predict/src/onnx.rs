@@ -18,8 +18,8 @@ const CHECK_TOLERANCE: f32 = 1e-3;
 
 /// The file of an export that has the weights, if they are too large for `dense.onnx`.
 pub(crate) const DATA_FILE: &str = "dense.data";
-/// A protobuf message ends at 2 GiB.
-const MODEL_BYTES_MAX: usize = (2 << 30) - (16 << 20);
+/// A protobuf message ends at 2 GiB. The unit tests export and follow all models in the other form.
+const MODEL_BYTES_MAX: usize = if cfg!(test) { 1 } else { (2 << 30) - (16 << 20) };
 /// Other runtimes map external data, for which each tensor must start on a page.
 const DATA_ALIGNMENT: usize = 4096;
 

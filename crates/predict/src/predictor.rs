@@ -23,6 +23,7 @@ use crate::export::PROFILE_FILE;
 use crate::feed::{Feed, Fetched};
 use crate::fetch::block_on;
 use crate::ids::{IdNetwork, Stage};
+use crate::onnx::proto::has_external_data;
 use crate::onnx::{DATA_FILE, Files, Source};
 use crate::runtime::Network;
 use crate::table::{Budget, Table};
@@ -179,9 +180,9 @@ impl Predictor {
         let schema = features
             .schema()?
             .ok_or_else(|| invalid("the export has no schema, so it cannot score raw rows"))?;
-        let data = features.files.contains_key(DATA_FILE).then(|| export.read(DATA_FILE));
-        let data = data.transpose()?.map(Arc::from);
-        let network = Network::new(Files { model: export.read(&onnx.file)?, data })?;
+        let model = export.read(&onnx.file)?;
+        let data = has_external_data(&model).then(|| export.read(DATA_FILE).map(Arc::from));
+        let network = Network::new(Files { model, data: data.transpose()? })?;
         let template = network.files().model.get(..onnx.template_bytes);
         let template = template.ok_or_else(|| invalid("dense.onnx is truncated"))?.into();
         let graph = Graph { template, ..onnx.graph.clone() };

@@ -160,6 +160,7 @@ async fn destination_must_be_an_empty_directory_or_a_bucket() {
     fs::create_dir(fixture.path("model")).unwrap();
     fixture.export("model", Options::default()).await.unwrap();
     let files = [
+        "dense.data",
         "dense.onnx",
         "dense.safetensors",
         "features.json",
@@ -528,7 +529,7 @@ async fn another_export_replaces_only_an_unfinished_one() {
         assert!(fixture.export(&name, options.clone()).await.is_err());
         fs::remove_file(foreign).unwrap();
         fixture.export(&name, options.clone()).await.unwrap();
-        assert_eq!(names_in(&fixture.path(&name)).len(), 5);
+        assert_eq!(names_in(&fixture.path(&name)).len(), 6);
         assert!(fixture.export(&name, options).await.is_err());
     }
 }

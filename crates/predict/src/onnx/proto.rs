@@ -100,6 +100,8 @@ struct ModelShapes {
 
 #[derive(Clone, PartialEq, Message)]
 struct GraphShapes {
+    #[prost(message, repeated, tag = 5)]
+    initializer: Vec<TensorPlace>,
     #[prost(message, repeated, tag = 11)]
     input: Vec<ValueInfoProto>,
     #[prost(message, repeated, tag = 12)]
@@ -108,9 +110,24 @@ struct GraphShapes {
     value_info: Vec<ValueInfoProto>,
 }
 
+#[derive(Clone, PartialEq, Message)]
+struct TensorPlace {
+    #[prost(int32, tag = 14)]
+    data_location: i32,
+}
+
+fn shapes(file: &[u8]) -> GraphShapes {
+    ModelShapes::decode(file).ok().and_then(|model| model.graph).unwrap_or_default()
+}
+
+/// Returns true if a model has weights in another file.
+pub(crate) fn has_external_data(file: &[u8]) -> bool {
+    shapes(file).initializer.iter().any(|weight| weight.data_location != 0)
+}
+
 /// Returns the largest number of values that a tensor of a model has for each sample.
 pub(crate) fn widest_sample(file: &[u8]) -> usize {
-    let graph = ModelShapes::decode(file).ok().and_then(|model| model.graph).unwrap_or_default();
+    let graph = shapes(file);
     let tensors = graph.input.iter().chain(&graph.output).chain(&graph.value_info);
     tensors.filter_map(ValueInfoProto::sample_values).max().unwrap_or(0)
 }
