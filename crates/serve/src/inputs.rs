@@ -364,7 +364,7 @@ impl Builder {
         }
     }
 
-    /// Checks the inputs against each other and against the columns that `selection` needs.
+    /// Checks the inputs against each other and against the columns that `outputs` need.
     pub(crate) fn finish(self, outputs: &[usize], rows_max: usize) -> Result<Inputs> {
         let Self { mut inputs, mut tensors, unused } = self;
         let selection = inputs.model.predictor.selection(outputs);

@@ -151,7 +151,7 @@ impl Rows {
         Ok(())
     }
 
-    /// Checks that every row has the columns of `selection`, and returns their inputs.
+    /// Checks that every row has the columns that `outputs` need, and returns their inputs.
     pub(crate) fn finish(self, outputs: &[usize]) -> Result<Inputs> {
         let Self { mut builder, columns, count, count_max } = self;
         let model = builder.inputs.model.clone();
