@@ -94,6 +94,8 @@ pub const PERMISSIONS: &[(&str, &[Role])] = &[
     ("Shard/ReadAttachment", READ),
     ("Shard/WriteAttachment", TRAIN),
     ("Shard/ReadMarks", TRAIN),
+    ("Shard/DeleteRows", TRAIN),
+    ("Shard/InspectRows", READ),
     (PUSH, TRAIN),
     ("Clock/Advance", TRAIN),
     ("Clock/EndRound", TRAIN),

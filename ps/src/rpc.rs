@@ -11,4 +11,5 @@ pub(crate) mod pull;
 pub(crate) mod push;
 pub(crate) mod replica;
 pub(crate) mod reply;
+mod rows;
 pub(crate) mod service;

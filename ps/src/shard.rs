@@ -14,6 +14,7 @@ pub(crate) mod assembler;
 mod attachments;
 mod clocks;
 mod damage;
+mod deletion;
 mod eviction;
 mod learner;
 pub(crate) mod log;
@@ -45,6 +46,7 @@ use downpour_proto::v1::snapshot_chunk::Chunk;
 
 pub(crate) use attachments::WriteRefused;
 pub use clocks::{AdvanceOutcome, ClockReport, ClockStatus};
+pub use deletion::{DeleteContext, DeleteRefused};
 pub use eviction::EvictionReason;
 pub use learner::{Learner, Proposal, SnapshotTransfer};
 pub use promotion::{Diverged, FenceResult, Promotion};
@@ -205,6 +207,8 @@ pub struct PushContext {
     pub view_version: u64,
     /// The shard version that the gradients were computed from, if reported.
     pub read: Option<ReadVersion>,
+    /// The revision of the closed sessions before the first pull for the gradients, or 0.
+    pub began: u64,
 }
 
 /// The immediate outcome of a push.
@@ -548,6 +552,7 @@ impl Shard {
         // A step that is trained again still consumes its sequence number, and waits for the
         // commit of the original.
         self.state.drop_repeated(&mut push);
+        self.state.drop_deleted(&mut push, context.began);
         let staleness = context.read.map(|read| self.staleness(read));
         self.limit_counters(&push, headroom);
         let freed = self.make_room(&push, headroom);
@@ -749,6 +754,8 @@ impl Shard {
             Body::Push(_)
             | Body::Define(_)
             | Body::Evict(_)
+            | Body::Delete(_)
+            | Body::ForgetDeletions(_)
             | Body::TimeMark(_)
             | Body::WriteAttachment(_)
             | Body::FreeAttachment(_)

@@ -6,6 +6,7 @@ pub(crate) mod arena;
 pub(crate) mod attachments;
 pub(crate) mod averaging;
 pub(crate) mod cold;
+pub(crate) mod deletions;
 pub(crate) mod dense;
 pub mod disk;
 pub(crate) mod index;

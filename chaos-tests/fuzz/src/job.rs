@@ -206,6 +206,7 @@ pub fn apply(shard: &mut Shard, request: v1::PushRequest, headroom: u64) {
             rollback_epoch: shard.state().rollback_epoch(),
             view_version: 1,
             read: part.read.map(Into::into),
+            began: request.began,
         };
         shard.push(context, push, Contact::Leased, headroom);
     }

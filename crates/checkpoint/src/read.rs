@@ -204,7 +204,7 @@ impl ShardReader {
                 let sessions =
                     sessions[read..].iter().take(SESSIONS_PER_PIECE_MAX).cloned().collect();
                 self.stage = Stage::Sessions(read + SESSIONS_PER_PIECE_MAX);
-                Ok(Some(Chunk::Sessions(v1::SnapshotSessions { sessions })))
+                Ok(Some(Chunk::Sessions(v1::SnapshotSessions { sessions, ..Default::default() })))
             }
             Stage::Sessions(_) | Stage::Parameters => {
                 self.stage = Stage::Parameters;

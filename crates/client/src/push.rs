@@ -81,6 +81,9 @@ pub struct PushBatch<'a> {
     pub round: Option<StepRound>,
     /// The pull that the gradients were computed from. If set, servers measure their staleness.
     pub read: Option<Arc<PullPosition>>,
+    /// The result of [`crate::Session::revision`] before the first pull that the gradients were
+    /// computed from. They are dropped for the rows that have been deleted since. Default: now.
+    pub began: Option<u64>,
     /// The ranges of records that the gradients come from, one for each task and at most 512.
     /// Shards that have applied all of them ignore the push. A session must push the steps of a
     /// task in order.

@@ -5,12 +5,14 @@ pub(crate) mod barrier;
 pub(crate) mod bulk;
 pub(crate) mod claim;
 pub(crate) mod clock;
+pub(crate) mod deletion;
 mod failures;
 pub(crate) mod hold;
 pub(crate) mod initial_values;
 mod optimizers;
 mod primaries;
 mod progress;
+mod views;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -605,6 +607,8 @@ impl Session {
     /// the session has ended. Nothing is sent in these cases.
     pub async fn push(&self, batch: &PushBatch<'_>) -> Result<PushTicket, Error> {
         let inner = &*self.0;
+        // A deletion may end while this push waits for a barrier or a hold.
+        let began = batch.began.unwrap_or_else(|| self.revision());
         let bytes = encode::size(batch).clamp(1, in_flight_max(&inner.options) as usize) as u32;
         // The permit comes first, so that the answer to a hold waits for every push that it admits.
         let mut permit = self.acquire_permit(bytes).await?;
@@ -640,7 +644,7 @@ impl Session {
                 state: Arc::clone(&state),
                 read,
                 sequences: batch.sequences.clone(),
-                coverage: Coverage::of(batch),
+                coverage: Coverage::of(batch, began),
                 traceparent,
                 parts,
                 lanes,
@@ -724,34 +728,6 @@ impl Session {
         match self.0.coordinators.close_session(self.job(), id).await {
             Err(Error::NotFound { .. }) => Ok(()),
             closed => closed,
-        }
-    }
-
-    /// Waits until this client has received `version` or later of the job's metadata (its view).
-    async fn wait_for_version(&self, version: u64) -> Result<(), Error> {
-        let within = self.0.options.deadline;
-        let mut watch = self.watch();
-        let seen = watch.wait_for(|state| state.view.version >= version || state.deleted);
-        // The watched coordinator may be partitioned from the one that responded.
-        let refresh = async {
-            loop {
-                sleep(VIEW_TIMEOUT).await;
-                self.0.watched.refresh();
-            }
-        };
-        let seen = async {
-            tokio::select! {
-                seen = seen => seen.is_ok_and(|state| state.deleted),
-                () = refresh => false,
-            }
-        };
-        match timeout(within, seen).await {
-            Ok(false) => Ok(()),
-            Ok(true) => Err(Error::JobDeleted),
-            Err(_) => {
-                let last = format!("the view of the job did not reach version {version}");
-                Err(Error::Deadline { what: "watch the job", timeout: within, last })
-            }
         }
     }
 

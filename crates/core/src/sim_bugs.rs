@@ -97,11 +97,15 @@ pub enum Bug {
     SnapshotMissesSpilledRow,
     /// A row from the disk is used without comparing its checksum.
     IgnoreRowChecksum,
+    /// A shard applies the gradients that were computed before a deletion to its keys.
+    ReviveDeletedRows,
+    /// A snapshot lacks the keys of the recent deletions.
+    ForgetDeletions,
 }
 
 impl Bug {
     /// All bugs, with their command-line names.
-    pub const ALL: [(&'static str, Bug); 45] = [
+    pub const ALL: [(&'static str, Bug); 47] = [
         ("ack-before-backup", Bug::AckBeforeBackup),
         ("repeat-before-commit", Bug::RepeatBeforeCommit),
         ("skip-fence-and-catch-up", Bug::SkipFenceAndCatchUp),
@@ -147,6 +151,8 @@ impl Bug {
         ("install-stale-row", Bug::InstallStaleRow),
         ("snapshot-misses-spilled-row", Bug::SnapshotMissesSpilledRow),
         ("ignore-row-checksum", Bug::IgnoreRowChecksum),
+        ("revive-deleted-rows", Bug::ReviveDeletedRows),
+        ("forget-deletions", Bug::ForgetDeletions),
     ];
 }
 

@@ -17,6 +17,8 @@ use crate::{Invalid, v1};
 
 /// Maximum number of variables in one part of a request.
 pub const UPDATES_MAX: usize = 65_536;
+/// Maximum number of keys that one request looks up or deletes. The shard waits meanwhile.
+pub const LOOKUP_KEYS_MAX: usize = 1 << 14;
 
 /// Validates a [`v1::PushRequest`].
 ///
@@ -40,6 +42,19 @@ pub fn push_request(request: &v1::PushRequest) -> Result<(), Invalid> {
         updates(&part.updates)?;
     }
     Ok(())
+}
+
+/// Validates the keys of a deletion or an inspection.
+///
+/// # Errors
+/// Fails if there are none or too many, or if they are not strictly increasing.
+pub fn lookup_keys<'a>(field: &'static str, raw: &'a [u8]) -> Result<Keys<'a>, Invalid> {
+    let keys = Keys::new(field, raw)?;
+    if !(1..=LOOKUP_KEYS_MAX).contains(&keys.len()) {
+        let problem = format!("has {} keys, but must have 1 to {LOOKUP_KEYS_MAX}", keys.len());
+        return Err(Invalid::new(field, problem));
+    }
+    Ok(keys)
 }
 
 /// Validates the steps of a push, a log record or a contribution.

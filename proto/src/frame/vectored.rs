@@ -315,6 +315,7 @@ impl Gather for v1::PushRequest {
         self.parts.iter().for_each(|part| out.message(7, part));
         out.bytes(8, &self.traceparent);
         self.steps.iter().for_each(|step| out.small(9, step));
+        out.uint(10, self.began);
         out.optional(20, self.trained.as_ref());
     }
 }
@@ -593,7 +594,7 @@ mod tests {
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
             let parts = vec![part, v1::PushPart::default()];
             assert_same_encoding(&v1::PushRequest {
-                request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(),
+                request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(), began: job,
                 steps: vec![v1::TaskStep { run: job, task: clock, rows: 3, floor: 1 }; 2],
                 trained: Some(v1::StepProgress { added: None, round: clock }),
             })?;

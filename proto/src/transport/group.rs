@@ -30,7 +30,7 @@ pub const CLUSTER_METADATA: &str = "downpour-cluster";
 
 /// Raise this with each release that adds a field which its receiver must not ignore
 /// (docs/internals/protocol.md 1.8). It is also the format of a coordinator's directory.
-pub const PROTOCOL_VERSION: u32 = 3;
+pub const PROTOCOL_VERSION: u32 = 4;
 
 /// Maximum number of addresses learned from the group, in addition to the configured ones.
 const LEARNED_MAX: usize = 16;

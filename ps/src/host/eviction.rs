@@ -81,9 +81,14 @@ pub(crate) fn borrow_memory(server: &Arc<ServerState>, hosted: &Hosted, push: &P
 
 /// Does one page of work. Returns true if more may be pending.
 fn step(server: &Arc<ServerState>, hosted: &Arc<Hosted>) -> bool {
-    let seconds = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+    let seconds = unix_seconds();
     !server.log_is_full()
         && server.with(hosted, |shard| {
             !hosted.frozen.load(Ordering::Relaxed) && shard.evict_pending(seconds)
         })
+}
+
+/// Returns the time that dates rows and deletions.
+pub(crate) fn unix_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }

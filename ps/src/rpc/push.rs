@@ -133,6 +133,7 @@ pub(crate) async fn apply(
         steps: request.steps,
         trained,
         view_version: request.view_version,
+        began: request.began,
         for_this_incarnation: is_addressed_to(server.as_ref(), request.incarnation),
         traceparent: pending.span.traceparent(),
         out_of_space,
@@ -192,6 +193,7 @@ struct Header {
     steps: Vec<v1::TaskStep>,
     trained: Option<StepProgress>,
     view_version: u64,
+    began: u64,
     for_this_incarnation: bool,
     /// The parent of the backups' spans.
     traceparent: Bytes,
@@ -247,6 +249,7 @@ impl Header {
             rollback_epoch: PrimaryEpoch(part.rollback_epoch),
             view_version: self.view_version,
             read: part.read.map(Into::into),
+            began: self.began,
         };
         let headroom = make_room(server, &hosted, &push).await;
         let contact = server.lease.contact();

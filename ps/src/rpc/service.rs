@@ -17,7 +17,7 @@ use crate::host::gate;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
 use crate::host::server_state::{Process, ServerState};
-use crate::rpc::{attachments, pull, push};
+use crate::rpc::{attachments, pull, push, rows};
 use crate::shard::state::ShardState;
 use crate::storage::disk::Fetch;
 
@@ -91,6 +91,22 @@ impl Shard for Service {
         };
         hosted.settled(&ticket, contact).await.map_err(|_| not_served())?;
         Ok(Response::new(v1::ReadMarksResponse { marks }))
+    }
+
+    async fn delete_rows(
+        &self,
+        request: Request<v1::DeleteRowsRequest>,
+    ) -> Result<Response<v1::DeleteRowsResponse>, Status> {
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
+        rows::delete(&self.current, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn inspect_rows(
+        &self,
+        request: Request<v1::InspectRowsRequest>,
+    ) -> Result<Response<v1::InspectRowsResponse>, Status> {
+        check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
+        rows::inspect(&self.current, request.get_ref()).map(Response::new)
     }
 
     async fn scan(

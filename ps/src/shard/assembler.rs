@@ -227,15 +227,18 @@ impl Assembler {
                 counters.push(v1::CounterGeneration { number, lsn: metadata.lsn, entries });
                 keys.push(v1::SnapshotKeys { variable: id, removed: Bytes::new(), counts });
             }
-            let Assembled { rows, marks, .. } = variable;
-            defined.table = Some(v1::TableState { rows, marks, counters, ..Default::default() });
+            let Assembled { rows, marks, sources, .. } = variable;
+            let has_removed_keys = sources.values().any(|table| table.state.evicted_lsn != 0);
+            let evicted_lsn = if has_removed_keys { metadata.lsn } else { 0 };
+            defined.table =
+                Some(v1::TableState { rows, evicted_lsn, marks, counters, ..Default::default() });
         }
         loader.load(Chunk::Metadata(metadata))?;
         for keys in keys {
             loader.load(Chunk::Keys(keys))?;
         }
         loader.load(Chunk::End(v1::SnapshotEnd::default()))?;
-        loader.finish()
+        Ok(loader.finish()?.with_unknown_deletions())
     }
 }
 

@@ -49,6 +49,7 @@ impl Shard {
     /// Does one page of each table's pending expiry and eviction, if this replica is serving.
     /// `seconds` is the Unix time. Returns true if more may be pending.
     pub fn evict_pending(&mut self, seconds: u64) -> bool {
+        self.forget_deletions(seconds, &[]);
         if !matches!(self.role, Role::Primary(_)) || !self.state.has_bounded_table {
             return false;
         }

@@ -156,6 +156,7 @@ impl Loader {
     }
 
     fn load_sessions(&mut self, sessions: v1::SnapshotSessions) -> Result<(), Invalid> {
+        self.state.restore_deletions(&sessions)?;
         for v1::SnapshotSession { session, last, lsn, rejections } in sessions.sessions {
             self.check_in_history(Lsn(lsn), "sessions.lsn")?;
             check_range("sessions.last", last, 0, u64::MAX / 2)?;

@@ -6,6 +6,7 @@
 mod assignment;
 mod averaging;
 mod check;
+mod deletion;
 mod demand;
 mod digest;
 mod eviction;
@@ -47,6 +48,7 @@ pub use self::resolve::Staleness;
 use crate::storage::attachments::Attachments;
 use crate::storage::averaging::Averaging;
 pub use crate::storage::averaging::Version;
+use crate::storage::deletions::Deletions;
 use crate::storage::dense::{Dense, Partition};
 use crate::storage::disk::{Damage, Disk};
 use crate::storage::interner::Interner;
@@ -96,6 +98,7 @@ pub struct ShardState {
     /// The job's attachments on shard 0.
     pub(crate) attachments: Attachments,
     averaging: Averaging,
+    pub(super) deletions: Deletions,
     /// See [`ShardState::reserved_bytes`].
     reserved_bytes: u64,
     pub(super) snapshots: Snapshots,
@@ -202,6 +205,7 @@ impl ShardState {
             contributions: Contributions::default(),
             attachments: Attachments::default(),
             averaging: Averaging::default(),
+            deletions: Deletions::default(),
             reserved_bytes: 0,
             snapshots: Snapshots::default(),
             has_spilled: false,
@@ -266,14 +270,14 @@ impl ShardState {
         self.tables().map(|(_, table)| table.rows()).sum()
     }
 
-    /// Returns the memory used by all rows, blocks, leads and attachments, in bytes.
+    /// Returns the memory used by all rows, blocks, leads, attachments and deletions, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let bytes = |variable: &VariableState| match &variable.parameters {
             Parameters::Table(table) => table.bytes(),
             Parameters::Dense(dense) => dense.bytes(),
         };
-        let others = self.averaging.bytes() + self.attachments.bytes();
+        let others = self.averaging.bytes() + self.attachments.bytes() + self.deletions.bytes();
         self.variables.iter().map(bytes).sum::<u64>() + others
     }
 
@@ -284,7 +288,7 @@ impl ShardState {
             Parameters::Table(table) => table.snapshot_bytes(),
             Parameters::Dense(dense) => dense.bytes(),
         };
-        let others = self.averaging.bytes() + self.attachments.bytes();
+        let others = self.averaging.bytes() + self.attachments.bytes() + self.deletions.bytes();
         self.variables.iter().map(bytes).sum::<u64>() + others
     }
 
@@ -344,6 +348,8 @@ impl ShardState {
             }
             Body::EndRound(end) => self.end_round(end, lsn)?,
             Body::Evict(evict) => self.evict(evict, lsn)?,
+            Body::Delete(deletion) => self.delete(deletion, lsn)?,
+            Body::ForgetDeletions(count) => self.forget_deletions(*count, lsn)?,
             Body::TimeMark(mark) => self.mark(*mark, lsn)?,
             Body::LimitCounters(limit) => self.limit_counters(*limit, lsn)?,
             Body::WriteAttachment(chunk) => {
@@ -358,7 +364,7 @@ impl ShardState {
             }
         };
         let changes_values = match &record.body {
-            Body::Push(_) | Body::Evict(_) => true,
+            Body::Push(_) | Body::Evict(_) | Body::Delete(_) => true,
             Body::EndRound(end) => {
                 matches!(end.round.effect, RoundEffect::Update | RoundEffect::Overflow)
             }
@@ -397,6 +403,7 @@ impl ShardState {
             contributions: &self.contributions,
             attachments: &self.attachments,
             leads: self.averaging.snapshot(),
+            deletions: &self.deletions,
         };
         let range = self.snapshots.open(newer_than, metadata);
         for variable in &mut self.variables {
@@ -518,6 +525,7 @@ impl ShardState {
         (self.contributions, self.reserved_bytes) = Default::default();
         self.attachments = Attachments::default();
         self.averaging = Averaging::default();
+        self.deletions = Deletions::default();
         true
     }
 
@@ -743,6 +751,7 @@ impl ShardState {
         let again = closed == self.dedup_table.closed();
         self.dedup_table.close(closed.clone());
         self.clock_table.close(closed);
+        self.deletions.close(closed);
         // If the job was restored, or shard 0 was rolled back while no worker was active, round
         // numbers restart below this shard's last round, and pushes from new sessions have been
         // rejected as late. Forget the last round once only such sessions remain. Keep the

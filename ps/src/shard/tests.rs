@@ -4,6 +4,7 @@ mod assignment;
 mod attachments;
 mod averaging;
 mod clocks;
+mod deletion;
 mod eviction;
 pub(crate) mod fixture;
 mod identity;

@@ -31,6 +31,8 @@ const SMALL_ENTRIES: usize = 1 << 16;
 /// the oldest one is dropped.
 const GENERATIONS_MIN: usize = 4;
 const COUNT_MASK: u32 = 0xFF;
+/// Replaces an erased entry. A free one would hide the entries that were placed after it.
+const ERASED: u32 = !COUNT_MASK;
 
 /// The size of all counters of the process, in bytes.
 static TOTAL_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -128,6 +130,16 @@ impl Counters {
         let entry = &mut Arc::make_mut(&mut newest.entries)[at];
         newest.used += usize::from(*entry == 0);
         (*entry, newest.lsn) = (fingerprint(hash) | u32::from(count), lsn);
+    }
+
+    /// Forgets the count and the fingerprint of `key`.
+    pub(crate) fn erase(&mut self, key: u64, lsn: Lsn) {
+        let hash = Self::hash(key);
+        for one in &mut self.generations {
+            if let Some(at) = one.position(hash).filter(|&at| one.entries[at] & COUNT_MASK != 0) {
+                (Arc::make_mut(&mut one.entries)[at], one.lsn) = (ERASED, lsn);
+            }
+        }
     }
 
     /// Mixes twice, because the keys of a shard share the upper bits of a single mix.
@@ -274,6 +286,17 @@ mod tests {
         count(&mut counters, 0..5000, 2, u64::MAX);
         let expected = |key| u8::from(key < 20_000) + u8::from(key < 5000);
         assert!((0..25_000).all(|key| counters.get(key) == expected(key)));
+    }
+
+    #[test]
+    fn erased_keys_start_again_and_hide_no_others() {
+        let mut counters = Counters::default();
+        count(&mut counters, 0..5000, 1, u64::MAX);
+        count(&mut counters, 0..5000, 2, u64::MAX);
+        (0..2500).for_each(|key| counters.erase(key, Lsn(3)));
+        count(&mut counters, 0..100, 4, u64::MAX);
+        let expected = |key| if key < 2500 { u8::from(key < 100) } else { 2 };
+        assert!((0..5000).all(|key| counters.get(key) == expected(key)));
     }
 
     #[test]

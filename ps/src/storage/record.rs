@@ -23,6 +23,8 @@ use prost::Message;
 pub(crate) use update::List;
 pub use update::{Run, Update};
 
+use crate::storage::deletions;
+
 /// One entry of a shard's log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record {
@@ -55,6 +57,10 @@ pub enum Body {
     EndRound(EndRound),
     /// Removes rows from a table.
     Evict(v1::Evict),
+    /// Removes the rows that a client has named from a table and from its item set.
+    Delete(v1::Deletion),
+    /// Forgets the keys of this many of the oldest deletions.
+    ForgetDeletions(u64),
     /// Dates the rows of a table that expire after a time.
     TimeMark(v1::TimeMark),
     /// Limits the admission counters of a table to the memory that its servers have.
@@ -199,7 +205,7 @@ const RECORD_BYTES: usize = 128;
 impl Record {
     /// Returns true if applying the record may read or change rows.
     pub(crate) fn needs_rows(&self) -> bool {
-        matches!(self.body, Body::Push(_) | Body::EndRound(_) | Body::Evict(_))
+        matches!(self.body, Body::Push(_) | Body::EndRound(_) | Body::Evict(_) | Body::Delete(_))
     }
 
     /// Returns the approximate memory cost of retaining this record, in bytes.
@@ -210,6 +216,8 @@ impl Record {
             Body::Define(_) => RECORD_BYTES,
             Body::RolledBack | Body::TimeMark(_) | Body::LimitCounters(_) => 0,
             Body::Evict(evict) => evict.keys.len(),
+            Body::Delete(deletion) => deletion.keys.len(),
+            Body::ForgetDeletions(_) => 0,
             Body::WriteAttachment(chunk) => chunk.data.len(),
             Body::Close(closed) => closed.open.len() * size_of::<SessionId>(),
             Body::ClockUpdate(..) | Body::Leave(..) | Body::FreeAttachment(_) => 0,
@@ -473,6 +481,8 @@ impl From<&Record> for v1::Record {
             Body::ModeChange(mode_change) => v1::record::Body::ModeChange(mode_change.into()),
             Body::EndRound(end) => v1::record::Body::EndRound(end.into()),
             Body::Evict(evict) => v1::record::Body::Evict(evict.clone()),
+            Body::Delete(deletion) => v1::record::Body::Delete(deletion.clone()),
+            Body::ForgetDeletions(count) => v1::record::Body::ForgetDeletions(*count),
             Body::TimeMark(mark) => v1::record::Body::TimeMark(*mark),
             Body::LimitCounters(limit) => v1::record::Body::LimitCounters(*limit),
             Body::WriteAttachment(chunk) => v1::record::Body::WriteAttachment(chunk.clone().into()),
@@ -527,6 +537,11 @@ impl TryFrom<v1::Record> for Record {
                 Keys::new("record.evict.keys", &evict.keys)?;
                 Body::Evict(evict)
             }
+            v1::record::Body::Delete(deletion) => {
+                deletions::validate(&deletion)?;
+                Body::Delete(deletion)
+            }
+            v1::record::Body::ForgetDeletions(count) => Body::ForgetDeletions(count),
             v1::record::Body::TimeMark(mark) => Body::TimeMark(mark),
             v1::record::Body::LimitCounters(limit) => Body::LimitCounters(limit),
             v1::record::Body::WriteAttachment(chunk) => Body::WriteAttachment(chunk.try_into()?),
@@ -681,6 +696,12 @@ mod tests {
             ),
             Body::ModeChange(ModeChange { since: 4, consistency }),
             Body::EndRound(EndRound { round, steps }),
+            Body::Delete(v1::Deletion {
+                keys: vec![1; 8].into(),
+                session: 4,
+                ..Default::default()
+            }),
+            Body::ForgetDeletions(2),
         ];
         bodies.into_iter().for_each(|body| round_trips(Record { body, ..record.clone() }));
     }

@@ -16,10 +16,11 @@ use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::protocol::marks::TaskStep;
 use downpour_core::protocol::progress::JobProgress;
 use downpour_proto::convert::progress;
-use downpour_proto::tensor::Keys;
+use downpour_proto::tensor::{KEY_BYTES, Keys};
 use downpour_proto::{Invalid, v1};
 
 use crate::storage::record::{Blocks, Change, Update};
+use crate::storage::table::remove_items;
 
 /// Approximate memory cost of a buffered update without its tensors, in bytes. It also bounds the
 /// number of updates.
@@ -86,6 +87,22 @@ impl Contributions {
     pub(crate) fn drop_closed(&mut self, closed: &ClosedSessions) {
         self.sessions.retain(|session, _| !closed.contains(*session));
         self.bytes = self.sessions.values().map(Contribution::bytes).sum();
+    }
+
+    /// Drops the gradients of a table's rows with the ascending `deleted` keys.
+    pub(crate) fn drop_rows(&mut self, table: VariableId, deleted: &[u64]) {
+        for (id, change) in self.sessions.values_mut().flat_map(|buffered| &mut buffered.updates) {
+            let Change::Rows { keys, gradients } = change else { continue };
+            let all = Keys::trusted(keys).iter().enumerate();
+            let found = all.filter(|(_, key)| *id == table && deleted.binary_search(key).is_ok());
+            let positions = Vec::from_iter(found.map(|(at, _)| at));
+            if !positions.is_empty() {
+                let row_bytes = gradients.len() / (keys.len() / KEY_BYTES);
+                *gradients = remove_items(gradients, row_bytes, &positions);
+                *keys = remove_items(keys, KEY_BYTES, &positions);
+                self.bytes -= positions.len() * (KEY_BYTES + row_bytes);
+            }
+        }
     }
 
     /// Returns true if the session has contributed to a later round, so that `round` has ended for

@@ -36,6 +36,7 @@ use crate::storage::arena::{Arena, HEADER_WORDS, key_of, stamp_of};
 use crate::storage::attachments::Attachments;
 use crate::storage::averaging::LeadsSnapshot;
 use crate::storage::cold::{Cold, Pins};
+use crate::storage::deletions::Deletions;
 use crate::storage::disk::{Purpose, Read, Segment};
 use crate::storage::rounds::{self, Contributions};
 
@@ -378,6 +379,8 @@ struct OpenSnapshot {
     /// The chunks of attachments that have not been returned yet.
     attachments: VecDeque<AttachmentChunk>,
     leads: LeadsSnapshot,
+    /// The deletions that are still to be read.
+    deletions: Deletions,
     /// The removed keys and admission counts that have not been returned yet.
     keys: VecDeque<v1::SnapshotKeys>,
     /// The number of variables in the snapshot, and how many of them have been read completely.
@@ -402,6 +405,7 @@ pub(crate) struct MetadataSource<'a> {
     pub(crate) contributions: &'a Contributions,
     pub(crate) attachments: &'a Attachments,
     pub(crate) leads: LeadsSnapshot,
+    pub(crate) deletions: &'a Deletions,
 }
 
 /// The interface through which a snapshot reads a shard's parameters.
@@ -443,6 +447,7 @@ impl Snapshots {
             contributions,
             attachments,
             leads,
+            deletions,
         } = state;
         let range = SnapshotRange { id: SnapshotId(self.last_id), at: lineage.last(), newer_than };
         let epoch = |&(epoch, previous): &(PrimaryEpoch, Lsn)| v1::SnapshotEpoch {
@@ -473,6 +478,7 @@ impl Snapshots {
             last_contributor: SessionId(0),
             attachments: attachments.chunks().collect(),
             leads,
+            deletions: deletions.clone(),
             keys: keys.into(),
             read: 0,
             rows: 0,
@@ -491,11 +497,12 @@ impl Snapshots {
         (snapshot.read < snapshot.variables).then_some(VariableId(snapshot.read + 1))
     }
 
-    /// Drops what only a learner needs from a snapshot: the attachments and the leads.
+    /// Drops what only a learner needs from a snapshot: the attachments, leads and deletions.
     pub(crate) fn narrow_to_checkpoint(&mut self, id: SnapshotId) {
         if let Some(snapshot) = self.open.iter_mut().find(|snapshot| snapshot.range.id == id) {
             snapshot.attachments.clear();
             snapshot.leads = LeadsSnapshot::default();
+            snapshot.deletions = Deletions::default();
         }
     }
 
@@ -563,11 +570,13 @@ impl OpenSnapshot {
             .into_iter()
             .map(|(session, session_state)| session_to_proto(session, session_state))
             .collect();
+        let mut chunk = v1::SnapshotSessions { sessions: dedup_table, ..Default::default() };
+        let has_deletion = !planted(Bug::ForgetDeletions) && self.deletions.read_into(&mut chunk);
         match last {
             Some(last) => self.last_session = last,
-            None => self.sessions_done = true,
+            None => self.sessions_done = !has_deletion,
         }
-        v1::SnapshotSessions { sessions: dedup_table }
+        chunk
     }
 
     fn counted(&mut self, chunk: Chunk) -> Chunk {

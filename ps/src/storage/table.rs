@@ -16,6 +16,7 @@
 //! Growth rehashes a few thousand rows at a time (0.1 ms), never the entire table.
 
 mod assignment;
+mod deletion;
 mod eviction;
 mod residency;
 mod rewrite;

@@ -14,9 +14,10 @@ use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::protocol::task_queue::{Advance, Plan, TaskQueue};
 use downpour_fuzz::job::{self, Replicas};
 use downpour_fuzz::{mutate, write_seeds};
+use downpour_proto::convert::validate;
 use downpour_proto::v1;
 use downpour_ps::fuzzing::Server;
-use downpour_ps::shard::{ClockReport, Contact};
+use downpour_ps::shard::{ClockReport, Contact, DeleteContext};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 use prost::{Message, Oneof};
 use tokio::runtime::{Builder, Runtime};
@@ -40,7 +41,7 @@ struct Script {
 
 #[derive(Message)]
 struct Step {
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
     request: Option<Request>,
 }
 
@@ -74,6 +75,8 @@ enum Request {
     Queue(v1::TaskQueueRecord),
     #[prost(message, tag = "12")]
     Tasks(v1::AdvanceTaskQueueRequest),
+    #[prost(message, tag = "13")]
+    Delete(v1::Deletion),
 }
 
 #[derive(Message)]
@@ -147,6 +150,14 @@ impl Cluster {
                     64,
                     &Default::default(),
                 )?;
+            }
+            Request::Delete(deletion) => {
+                let session = deletion.session.max(1);
+                let deletion = v1::Deletion { session, rows: 0, lsn: 0, ended: 0, ..deletion };
+                validate::lookup_keys("keys", &deletion.keys).ok()?;
+                let epoch = PrimaryEpoch(1);
+                let context = DeleteContext { epoch, view_version: 1, holds_model: false };
+                primary.delete(context, deletion, Contact::Leased).ok()?;
             }
             Request::Grow(count) => self.grow(count.into()).await?,
             Request::Promote(id) => {
@@ -285,6 +296,11 @@ fn client_requests(model: usize) -> Vec<Request> {
     requests.extend([Request::View(view), report(0), contribute(1), report(1), contribute(2)]);
     // Stale gradients give the snapshot leads.
     requests.push(Request::Push(encoded(&job::push(1, 6, pushes[1].parts[0].updates.clone()))));
+    let keys = job::raw_keys([5, 7]);
+    let deletion = v1::Deletion { variable: 2, keys, session: 3, ..Default::default() };
+    let held = job::push(1, 7, job::gradients(model, &job::raw_keys([3, 5])));
+    let held = v1::PushRequest { began: Some(1), ..held };
+    requests.extend([Request::Delete(deletion), Request::Push(encoded(&held))]);
     requests.push(Request::Pull(pull(1, 1, job::raw_keys([3, 5]))));
     requests.push(Request::Scan(v1::ScanRequest { variable: 1, ..Default::default() }));
     requests
@@ -320,7 +336,7 @@ fn peer_requests(model: usize) -> [Vec<Request>; 2] {
     let then_serve = |job, first| {
         let mut push = v1::PushRequest { job, ..job::training(model).remove(1) };
         push.steps.iter_mut().for_each(|step| step.rows = 8);
-        (push.parts[0].epoch, push.parts[0].sequence) = (2, 6);
+        (push.parts[0].epoch, push.parts[0].sequence) = (2, 8);
         let push = encoded(&push);
         let pull = pull(job, 2, job::raw_keys([3]));
         vec![first, Request::Promote(job), Request::Push(push), Request::Pull(pull)]

@@ -257,7 +257,7 @@ fn shard_file(
         saved.table.iter_mut().for_each(|table| table.removed = 0);
     }
     let lsn = metadata.lsn;
-    let sessions = v1::SnapshotSessions { sessions: header.sessions.clone() };
+    let sessions = v1::SnapshotSessions { sessions: header.sessions.clone(), ..Default::default() };
     let mut pieces = vec![Chunk::Metadata(metadata), Chunk::Sessions(sessions)];
     let mut blocks = 0;
     for variable in variables {

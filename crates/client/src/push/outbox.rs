@@ -55,12 +55,13 @@ pub(crate) struct OutPart {
 pub(crate) struct Coverage {
     steps: Vec<v1::TaskStep>,
     trained: Option<v1::StepProgress>,
+    began: u64,
 }
 
 impl Coverage {
-    pub(crate) fn of(batch: &PushBatch<'_>) -> Self {
+    pub(crate) fn of(batch: &PushBatch<'_>, began: u64) -> Self {
         let steps = batch.steps.iter().copied().map(Into::into).collect();
-        Self { steps, trained: batch.step_progress().map(Into::into) }
+        Self { steps, trained: batch.step_progress().map(Into::into), began }
     }
 }
 
@@ -401,6 +402,7 @@ impl Outbox {
             clock: pending.map_or(0, |pending| pending.clock),
             steps: pending.map(|pending| pending.coverage.steps.clone()).unwrap_or_default(),
             trained: pending.and_then(|pending| pending.coverage.trained),
+            began: pending.map_or(0, |pending| pending.coverage.began),
             parts: Vec::new(),
             traceparent: pending.map(|pending| pending.traceparent.clone()).unwrap_or_default(),
         };

@@ -10,6 +10,7 @@ use downpour_core::model::tensor_bytes::floats;
 use downpour_core::protocol::dedup::RejectionReason;
 use downpour_core::protocol::marks::{Marks, RunMarks, TaskStep};
 use downpour_core::routing::shard_of;
+use downpour_proto::convert::validate::LOOKUP_KEYS_MAX;
 use downpour_proto::tensor::Keys;
 use downpour_proto::v1;
 use futures::StreamExt as _;
@@ -24,10 +25,8 @@ use crate::{Error, JobState, RejectionKind};
 const PUSH_FLOATS: usize = 1 << 18;
 /// Maximum number of unacknowledged pushes of an assignment.
 const PUSHES_IN_FLIGHT_MAX: usize = 4;
-/// Maximum number of keys that one request looks up. The shard waits meanwhile.
-const LOOKUP_KEYS_MAX: usize = 1 << 14;
-/// Maximum number of shards whose marks are read at once.
-const READS_IN_FLIGHT_MAX: usize = 64;
+/// Maximum number of shards that are asked at once.
+pub(super) const SHARDS_IN_FLIGHT_MAX: usize = 64;
 
 impl Session {
     /// Overwrites rows or blocks, and waits until every in-sync replica has them. An assignment of
@@ -100,7 +99,7 @@ impl Session {
             servers.call(self, "read the progress of tasks", ShardId(shard), send)
         };
         let shards = futures::stream::iter(0..state.view.spec.shards);
-        let mut responses = shards.map(read).buffered(READS_IN_FLIGHT_MAX);
+        let mut responses = shards.map(read).buffered(SHARDS_IN_FLIGHT_MAX);
         let mut by_shard = Vec::new();
         while let Some(response) = responses.next().await {
             let marks = response?.marks.map(RunMarks::try_from).transpose()?;
@@ -198,6 +197,48 @@ impl Session {
         Ok(missing)
     }
 
+    /// Returns what a table keeps about each of `keys` besides its values, in their order.
+    ///
+    /// # Errors
+    /// Fails as [`Session::count_rows`] does.
+    pub async fn inspect_rows(
+        &self,
+        table: &Variable,
+        keys: &[u64],
+    ) -> Result<Vec<v1::RowStatus>, Error> {
+        self.across_reshards(|state| self.inspect_rows_in(state, table, keys)).await
+    }
+
+    async fn inspect_rows_in(
+        &self,
+        state: Arc<JobState>,
+        table: &Variable,
+        keys: &[u64],
+    ) -> Result<Vec<v1::RowStatus>, Error> {
+        let servers = Primaries::of_state(&state);
+        let mut found = BTreeMap::new();
+        for (shard, keys) in by_shard(&table.spec, keys, state.view.spec.shards) {
+            for keys in keys.chunks(LOOKUP_KEYS_MAX) {
+                let send = |mut primary: Primary| {
+                    let request = v1::InspectRowsRequest {
+                        job: self.job().0,
+                        incarnation: primary.server.incarnation.0,
+                        shard: shard.0,
+                        epoch: primary.epoch.0,
+                        variable: table.id.0,
+                        keys: keys.iter().flat_map(|key| key.to_le_bytes()).collect(),
+                    };
+                    async move { primary.client.inspect_rows(request).await }
+                };
+                let response = servers.call(self, "inspect rows", shard, send).await?;
+                found.extend(keys.iter().copied().zip(response.rows));
+            }
+        }
+        let rows = keys.iter().map(|key| found.get(key).copied()).collect::<Option<_>>();
+        let problem = "the number of rows does not match the request".into();
+        rows.ok_or_else(|| Error::Protocol { from: "a server".into(), problem })
+    }
+
     /// Starts to list the rows of a table, or the blocks of a dense variable.
     #[must_use]
     pub fn scan(&self, variable: VariableId) -> Scan {
@@ -218,7 +259,7 @@ impl Session {
     }
 
     /// Runs `read` on the job's present shards, and again if a reshard has made it fail.
-    async fn across_reshards<T, F: Future<Output = Result<T, Error>>>(
+    pub(super) async fn across_reshards<T, F: Future<Output = Result<T, Error>>>(
         &self,
         read: impl Fn(Arc<JobState>) -> F,
     ) -> Result<T, Error> {
@@ -287,11 +328,20 @@ pub struct RowCount {
     pub pinned: u64,
 }
 
-fn by_shard(table: &VariableSpec, keys: &[u64], shards: u32) -> Vec<(ShardId, Vec<u64>)> {
+/// Returns the distinct keys of each shard, in ascending order.
+pub(super) fn by_shard(
+    table: &VariableSpec,
+    keys: &[u64],
+    shards: u32,
+) -> Vec<(ShardId, Vec<u64>)> {
     let salt = table.routing_salt();
     let mut parts = Vec::from_iter((0..shards).map(|shard| (ShardId(shard), Vec::new())));
     for &key in keys {
         parts[shard_of(key, salt, shards).0 as usize].1.push(key);
+    }
+    for (_, keys) in &mut parts {
+        keys.sort_unstable();
+        keys.dedup();
     }
     parts
 }
@@ -369,10 +419,8 @@ impl Scan {
         Ok(None)
     }
 
-    /// Counts the rows of a shard, and those of its `keys`.
+    /// Counts the rows of a shard, and those of its ascending `keys`.
     async fn look_up(&mut self, shard: ShardId, mut keys: Vec<u64>) -> Result<v1::RowCount, Error> {
-        keys.sort_unstable();
-        keys.dedup();
         self.shard = shard.0;
         self.count = Some(v1::Storage::default());
         let mut total = v1::RowCount::default();

@@ -121,6 +121,13 @@ impl ClosedSessions {
     pub fn contains(&self, session: SessionId) -> bool {
         session.0 <= self.high_water && !self.open.contains(&session)
     }
+
+    /// Returns a number above 0 that rises whenever a session ends. Clients and shards derive the
+    /// same one from their views, so it orders steps and deletions without a clock.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.high_water.saturating_sub(self.open.len() as u64).saturating_add(1)
+    }
 }
 
 /// A shard's deduplication state for one session.

@@ -12,6 +12,8 @@ pub(crate) struct Covered {
     pub(super) steps: Vec<TaskStep>,
     /// Whether the job's progress already has these batches, from before a fault.
     pub(super) is_counted: bool,
+    /// See [`PushBatch::began`](downpour_client::PushBatch::began).
+    pub(super) began: Option<u64>,
 }
 
 impl Covered {
@@ -38,7 +40,12 @@ impl Covered {
         let shard = CLOCK_SHARD.0 as usize;
         let is_applied = |batch: &BatchPlace| batch.applied_on.contains(&shard);
         let is_counted = !batches.is_empty() && batches.iter().flatten().all(is_applied);
-        Self { steps, is_counted }
+        Self { steps, is_counted, began: None }
+    }
+
+    /// Notes that some of the gradients may come from a pull at the revision `began`.
+    pub(super) fn since(self, began: Option<u64>) -> Self {
+        Self { began: self.began.into_iter().chain(began).min(), ..self }
     }
 }
 

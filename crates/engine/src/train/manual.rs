@@ -49,6 +49,8 @@ pub struct ManualLoop {
     dense: DenseCache,
     /// The state of the shards at the time of the last pull.
     pulled: Arc<PullPosition>,
+    /// The session's revision before the first pull of rows since the last push.
+    began: Option<u64>,
     /// The span of the current step, from its first pull on.
     span: Option<Span>,
     /// Keeps the job's progress as of that pull.
@@ -124,6 +126,7 @@ impl ManualLoop {
             checks_saves: false,
             dense: job.session().dense_cache(&dense)?,
             pulled: Arc::default(),
+            began: None,
             span: None,
             open_step: None,
             returned: SystemTime::now(),
@@ -145,6 +148,7 @@ impl ManualLoop {
         let traceparent = self.span.get_or_insert_with(sample).traceparent();
         let rows = self.run(async |this| {
             this.start_step().await?;
+            this.began.get_or_insert_with(|| this.context.session.revision());
             let options = this.context.pull_options(traceparent);
             let options = PullOptions { progress: is_first, ..options };
             let (rows, pulled) = pull(&this.context.session, tables, None, options).await?;
@@ -193,6 +197,7 @@ impl ManualLoop {
         let sample = || traces::step(&self.context.session, self.returned..self.returned);
         let span = self.span.take().unwrap_or_else(sample);
         span.past_child("compute", self.returned..SystemTime::now());
+        let covered = covered.since(self.began.take());
         let ended = self.end_step(&span, covered, samples, loss, table_gradients, dense_gradients);
         drop(self.open_step.take());
         self.returned = SystemTime::now();

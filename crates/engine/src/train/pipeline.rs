@@ -97,6 +97,8 @@ pub(crate) struct LoadedBatch {
     pub(crate) is_in_fixed_round: bool,
     /// The start of the pull.
     pub(crate) started: Instant,
+    /// The session's [revision](Session::revision) at that time.
+    pub(crate) began: u64,
     /// How much earlier the pull could have started if the batch had been read.
     pub(crate) read_delay: Duration,
     /// The outcomes of pushes acknowledged since the previous batch.
@@ -609,6 +611,7 @@ impl Push {
             assignments: Vec::new(),
             round: round.cloned(),
             read: Some(pulled),
+            began: self.covered.began,
             steps: if is_marked { &self.covered.steps } else { &[] },
             sequences: Some(self.receipt.sequences.clone()),
             compresses: self.compresses,
@@ -666,6 +669,7 @@ async fn load(
         slot.granted().await;
     }
     let started = Instant::now();
+    let began = session.revision();
     let round = round.map(|round| Contribution { round, prepared: prepared.clone(), retry });
     let samples = prepared.encoded.rows() as u64;
     if span.is_recorded() {
@@ -720,6 +724,7 @@ async fn load(
         is_in_round,
         is_in_fixed_round,
         started,
+        began,
         read_delay,
         finished,
         traceparent,

@@ -452,7 +452,7 @@ impl Step {
             number,
             epoch,
             progress,
-            covered: Covered::new(std::slice::from_ref(&place)),
+            covered: Covered::new(std::slice::from_ref(&place)).since(Some(loaded.began)),
             place,
             is_from_task: trial.is_some(),
             failures: trial.map_or(0, |trial| trial.suspect.failures),

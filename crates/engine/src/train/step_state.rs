@@ -72,6 +72,8 @@ struct StepBatches {
     samples: u64,
     /// The number of later batches that wait for another push.
     held: usize,
+    /// See [`Unpushed::began`]. It also counts the batches of a loader that the program has left.
+    began: Option<u64>,
 }
 
 impl StepBatches {
@@ -80,7 +82,7 @@ impl StepBatches {
             step.samples = self.samples;
         }
         step.held = self.held;
-        step.covered = self.batches.covered();
+        step.covered = self.batches.covered().since(self.began).since(step.covered.began);
         step.covered_samples = self.samples;
         step
     }
@@ -791,10 +793,10 @@ impl StepState {
         if let Some(step) = self.step.take() {
             return batches.assign_to(step).push(loss, tables, dense).map(|()| None);
         }
-        let StepBatches { batches, samples, held } = batches;
+        let StepBatches { batches, samples, held, began } = batches;
         let ids = self.dense.clone();
         let manual = self.manual()?;
-        manual.push_covering(batches.covered(), samples, loss, tables, dense)?;
+        manual.push_covering(batches.covered().since(began), samples, loss, tables, dense)?;
         let weights = ids.into_iter().map(|id| manual.weights(id).map(<[f32]>::to_vec)).collect();
         if let Some(tasks) = &self.tasks {
             tasks.cover_unpushed(self.job.connection(), held);
@@ -848,13 +850,14 @@ impl StepState {
             self.keep_keys();
         }
         let coverage = self.backlog.push().inspect_err(|_| self.return_untrained())?;
+        let began = self.places.began();
         let batches = self.take_covered();
         let known_samples = batches.samples();
         // Only the program knows the size of its own batches.
         let samples = if known_samples > 0 { known_samples } else { samples };
         // A gradient shows that its variable is trained, even if another worker leaves it frozen.
         self.job.optimizers().declare_frozen(trained.map(|id| (id, false)))?;
-        Ok(StepBatches { batches, samples, held: coverage.held })
+        Ok(StepBatches { batches, samples, held: coverage.held, began })
     }
 
     /// Only the latest batch of a step that misses its round is trained again.

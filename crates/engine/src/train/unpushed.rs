@@ -21,6 +21,8 @@ const KEYED_BATCHES_MAX: usize = 64;
 struct Batch {
     place: Option<BatchPlace>,
     samples: u64,
+    /// See [`Covered::began`].
+    began: Option<u64>,
     /// The keys of each feature, with its table.
     keys: Option<Vec<(VariableId, Vec<u64>)>>,
 }
@@ -45,7 +47,12 @@ pub(super) struct Unpushed(VecDeque<Batch>);
 
 impl Unpushed {
     pub(super) fn add(&mut self, step: &Step) {
-        self.0.push_back(Batch { place: step.place.clone(), samples: step.samples, keys: None });
+        self.0.push_back(Batch {
+            place: step.place.clone(),
+            samples: step.samples,
+            began: step.covered.began,
+            keys: None,
+        });
     }
 
     /// Keeps the keys of the latest batch, which is that of `step`, for a step with other batches.
@@ -71,6 +78,11 @@ impl Unpushed {
 
     pub(super) fn len(&self) -> usize {
         self.0.len()
+    }
+
+    /// Returns when the rows of the oldest batch were pulled.
+    pub(super) fn began(&self) -> Option<u64> {
+        self.0.front()?.began
     }
 
     /// Removes and returns all batches but the latest `held`.

@@ -310,6 +310,8 @@ async fn store(
         }
         let open = if shard.epoch() == epoch { shard.open_checkpoint(newer_than) } else { None };
         let open = open.context("this server is no longer the shard's primary")?;
+        // The changes would list the deleted keys, and a follower would keep the old rows on disk.
+        let previous = previous.filter(|_| !shard.state().has_recent_deletions());
         let changes = previous.and_then(|lsn| shard.open_checkpoint(lsn));
         (open, changes, shard.last(), shard.state().snapshot_bytes())
     };

@@ -27,6 +27,7 @@ impl ShardState {
         metadata.bytes().for_each(|byte| sink(byte.into()));
         self.contributions.encode(sink);
         self.averaging.encode(sink);
+        self.deletions.encode(true, sink);
         for chunk in self.attachments.chunks() {
             chunk.name.sha256.iter().chain(&chunk.data).for_each(|&byte| sink(byte.into()));
         }
@@ -102,6 +103,7 @@ impl ShardState {
         self.clock_table.mode_changes().iter().for_each(|mode_change| sink(mode_change.since));
         self.contributions.sample(&mut sink);
         self.averaging.sample(&mut sink);
+        self.deletions.encode(false, &mut sink);
         self.attachments.names().for_each(|name| sink(self.attachments.get(name).len() as u64));
         let seed = mix64(self.last().0);
         // Sample the same fraction of every table.

@@ -30,12 +30,15 @@ impl ShardState {
         owner: VariableId,
         keys: &[u64],
     ) -> Vec<(VariableId, Vec<u64>)> {
-        let name = |id| self.variable(id).map(|state| state.variable.spec.name.as_str());
-        let parts =
-            self.tables().filter(|&(id, _)| name(id).and_then(item_set::owner) == name(owner));
         let found =
             |table: &Table| keys.iter().copied().filter(|&key| table.contains(key)).collect();
-        parts.map(|(id, table)| (id, found(table))).collect()
+        self.item_set(owner).map(|(id, table)| (id, found(table))).collect()
+    }
+
+    /// Iterates over the tables of the item set that belongs to `owner`.
+    pub(super) fn item_set(&self, owner: VariableId) -> impl Iterator<Item = (VariableId, &Table)> {
+        let name = |id| self.variable(id).map(|state| state.variable.spec.name.as_str());
+        self.tables().filter(move |&(id, _)| name(id).and_then(item_set::owner) == name(owner))
     }
 
     /// Returns a table and the shard's history. Outside of applying a record, the caller may change

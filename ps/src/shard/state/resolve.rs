@@ -106,7 +106,7 @@ impl ShardState {
     }
 
     /// Returns the reason to reject a push entirely, if it has one.
-    fn rejection(&self, push: &Push) -> Option<Rejection> {
+    pub(super) fn rejection(&self, push: &Push) -> Option<Rejection> {
         let updates = push.updates.iter();
         let rejections =
             updates.filter_map(|update| self.check(update, FiniteCheck::Required).err());

@@ -206,7 +206,7 @@ pub(crate) fn blocks(numbers: &[u32], len: usize, value: f32) -> Blocks {
 }
 
 pub(crate) fn context(epoch: PrimaryEpoch, view_version: u64) -> PushContext {
-    PushContext { epoch, view_version, rollback_epoch: PrimaryEpoch(0), read: None }
+    PushContext { epoch, view_version, rollback_epoch: PrimaryEpoch(0), read: None, began: 0 }
 }
 
 pub(crate) fn push_of(session: SessionId, sequence: u64, updates: Vec<Update>) -> Push {

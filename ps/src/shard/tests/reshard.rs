@@ -20,6 +20,7 @@ use downpour_proto::v1::RetryReason;
 use downpour_proto::v1::snapshot_chunk::Chunk;
 use tempfile::TempDir;
 
+use super::deletion::{delete, step};
 use super::eviction::{send, set, settle};
 use super::fixture::*;
 use super::retry;
@@ -266,4 +267,19 @@ fn old_replica_never_takes_part_in_the_shard_of_its_number() {
         view.shards = vec![route(epoch.0, 1, 2, &[2]); 2];
     }));
     assert!(matches!(backup.role(), Role::Removed));
+}
+
+#[tokio::test]
+async fn step_from_before_a_deletion_revives_no_row_in_new_shards() {
+    let mut job = Job::new(1);
+    job.touch(0..2);
+    let before = job.shards[0].view.sessions.revision();
+    assert_eq!(delete(&mut job.shards[0], COUNTS, &[1]), 1);
+    job.reshard(3).await;
+    job.reshard(1).await;
+    let [shard] = &mut job.shards[..] else { panic!("one shard") };
+    step(shard, before, vec![rows(COUNTS, 1, &[0, 1], 1.0)]);
+    assert_eq!((count(shard, 0), count(shard, 1)), (2.0, 0.0));
+    step(shard, shard.view.sessions.revision(), vec![rows(COUNTS, 1, &[1], 1.0)]);
+    assert_eq!(count(shard, 1), 1.0);
 }

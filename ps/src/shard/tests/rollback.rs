@@ -74,7 +74,7 @@ fn sequence_numbers_from_before_a_rollback_are_invalid() {
 
     let epoch = PrimaryEpoch(3);
     let rollback_epoch = PrimaryEpoch(3);
-    let stale = PushContext { epoch, view_version: 1, rollback_epoch: PrimaryEpoch(0), read: None };
+    let stale = context(epoch, 1);
     for sequence in [1, 3, 5] {
         let outcome = shard.push(stale, counting(sequence, &[5]), Contact::Leased, u64::MAX);
         assert_eq!(outcome, PushOutcome::Gap { expected: 3, rollback_epoch }, "{sequence}");

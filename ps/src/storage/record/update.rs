@@ -117,8 +117,13 @@ impl Push {
     /// of these variables that have no row.
     pub(crate) fn remove_rows(&mut self, refused: &BTreeMap<VariableId, Vec<usize>>) {
         if !refused.is_empty() {
-            self.updates.retain_mut(|update| update.remove_rows(refused));
+            self.updates.retain_mut(|update| update.remove_rows(refused, false));
         }
+    }
+
+    /// Like [`Push::remove_rows`], but a table without rows stays, and so still counts the step.
+    pub(crate) fn drop_gradients(&mut self, dropped: &BTreeMap<VariableId, Vec<usize>>) {
+        self.updates.iter_mut().for_each(|update| _ = update.remove_rows(dropped, true));
     }
 }
 
@@ -209,12 +214,16 @@ impl Update {
     }
 
     /// See [`Push::remove_rows`]. Returns false if no variable is left.
-    fn remove_rows(&mut self, refused: &BTreeMap<VariableId, Vec<usize>>) -> bool {
+    fn remove_rows(
+        &mut self,
+        refused: &BTreeMap<VariableId, Vec<usize>>,
+        keeps_empty: bool,
+    ) -> bool {
         let mut runs = Vec::new();
         let mut positions = Vec::new();
         for List { run, keys, .. } in self.lists() {
             let own = refused.get(&run.variable);
-            if own.is_none_or(|own| own.len() < keys.len()) {
+            if keeps_empty || own.is_none_or(|own| own.len() < keys.len()) {
                 runs.push(Run { start: run.start - positions.len(), ..*run });
             }
             positions.extend(own.into_iter().flatten().map(|at| run.start + at));

@@ -56,9 +56,9 @@ pub(super) struct Lifecycle {
     counter_limit: Option<u64>,
     pub(super) imported_rows: u64,
     /// Dates the rows. Ascending, and empty unless rows expire.
-    marks: Vec<v1::AgeMark>,
-    /// The LSN of the last eviction.
-    evicted: Lsn,
+    pub(super) marks: Vec<v1::AgeMark>,
+    /// The LSN of the last eviction or deletion.
+    pub(super) evicted: Lsn,
     pub(super) local: Local,
 }
 
@@ -403,6 +403,13 @@ impl Table {
         let headers = Headers { hot: arena, cold: cold.as_deref() };
         index.remove(&rows, |row| hash(headers.key(row), settings.salt));
         rows.into_iter().rev().for_each(|gap| self.close_gap(gap));
+    }
+
+    /// Forgets the keys that were removed up to `lsn`.
+    pub(crate) fn forget_removals(&mut self, lsn: Lsn) {
+        let Local { removals, forgotten, .. } = &mut self.lifecycle.local;
+        let count = removals.partition_point(|&(removed, _)| removed <= lsn);
+        *forgotten = removals.drain(..count).next_back().map_or(*forgotten, |(lsn, _)| lsn);
     }
 
     /// Returns true if this replica knows all keys that were removed after `lsn`.

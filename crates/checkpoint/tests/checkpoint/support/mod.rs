@@ -93,7 +93,10 @@ pub fn pieces(shard: ShardId, newer_than: Lsn, rows: u64) -> Vec<Chunk> {
     });
     let mut all = vec![
         Chunk::Metadata(metadata),
-        Chunk::Sessions(v1::SnapshotSessions { sessions: sessions.collect() }),
+        Chunk::Sessions(v1::SnapshotSessions {
+            sessions: sessions.collect(),
+            ..Default::default()
+        }),
     ];
     let mut lines = 0;
     let mut blocks = 0;

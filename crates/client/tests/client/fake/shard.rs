@@ -56,6 +56,20 @@ impl Shard for Server {
         Err(Status::unimplemented("marks are tested against real servers"))
     }
 
+    async fn delete_rows(
+        &self,
+        _: Request<v1::DeleteRowsRequest>,
+    ) -> Result<Response<v1::DeleteRowsResponse>, Status> {
+        Err(Status::unimplemented("deletions are tested against real servers"))
+    }
+
+    async fn inspect_rows(
+        &self,
+        _: Request<v1::InspectRowsRequest>,
+    ) -> Result<Response<v1::InspectRowsResponse>, Status> {
+        Err(Status::unimplemented("inspections are tested against real servers"))
+    }
+
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullResponse>, Status> {
         let request = request.into_inner();
         validate::pull_request(&request)?;

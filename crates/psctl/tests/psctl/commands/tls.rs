@@ -207,6 +207,8 @@ async fn limited_worker_reaches_only_its_own_jobs() {
             "Shard/ReadAttachment" ReadAttachmentRequest
             "Shard/WriteAttachment" WriteAttachmentRequest
             "Shard/ReadMarks" ReadMarksRequest
+            "Shard/DeleteRows" DeleteRowsRequest
+            "Shard/InspectRows" InspectRowsRequest
             "Clock/Advance" AdvanceRequest
             "Clock/EndRound" EndRoundRequest
             "Clock/ReportSlots" ReportSlotsRequest
