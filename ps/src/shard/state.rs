@@ -20,6 +20,7 @@ mod size;
 #[cfg(test)]
 mod tests;
 
+use std::cell::RefCell;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -52,6 +53,7 @@ use crate::storage::deletions::Deletions;
 use crate::storage::dense::{Dense, Partition};
 use crate::storage::disk::{Damage, Disk};
 use crate::storage::interner::Interner;
+use crate::storage::pull_cache::PullCache;
 use crate::storage::record::{Body, Change, Push, Record, Update};
 use crate::storage::rounds::Contributions;
 use crate::storage::snapshot::{
@@ -109,6 +111,7 @@ pub struct ShardState {
     first_spilled: usize,
     is_rewriting: bool,
     damage: Damage,
+    pull_cache: RefCell<PullCache>,
 }
 
 #[derive(Debug)]
@@ -121,7 +124,6 @@ struct VariableState {
 }
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each table a cache miss")]
 enum Parameters {
     Table(Table),
     Dense(Box<Dense>),
@@ -213,6 +215,7 @@ impl ShardState {
             first_spilled: 0,
             is_rewriting: false,
             damage: Damage::default(),
+            pull_cache: RefCell::default(),
         }
     }
 
@@ -552,7 +555,7 @@ impl ShardState {
             self.averaging.prefetch(id, keys, version);
         }
         let lists = wanted.iter().map_while(|&(id, keys, _)| Some((self.table(id)?, keys)));
-        let mut hints = RowHints::compute(lists, Access::Pull);
+        let mut hints = RowHints::compute(lists, Access::Pull, &mut self.pull_cache.borrow_mut());
         let mut floats = BytesMut::new();
         for &table in wanted {
             self.pull_table(table, version, &mut floats, &mut hints, out)?;
@@ -732,7 +735,7 @@ impl ShardState {
     fn hints_for_push(&self, push: &Push) -> RowHints {
         let lists = push.lists().filter(|list| matches!(list.update.change, Change::Rows { .. }));
         let lists = lists.filter_map(|list| Some((self.table(list.variable())?, list.keys)));
-        RowHints::compute(lists, Access::Push)
+        RowHints::compute(lists, Access::Push, &mut self.pull_cache.borrow_mut())
     }
 
     fn define(&mut self, variable: &Variable, lsn: Lsn) -> Result<ApplyStats, ApplyError> {

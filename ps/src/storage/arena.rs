@@ -1,11 +1,7 @@
 //! An arena of fixed-width rows without gaps.
 
-mod batch;
-
-use downpour_core::id::{Lsn, RowStamp};
-use downpour_core::simd::prefetch::{Prefetcher, prefetch};
-
-pub(crate) use batch::{ArenaRef, Batch};
+use downpour_core::id::RowStamp;
+use downpour_core::simd::prefetch::prefetch;
 
 use crate::storage::pool::{self, HALF_PAGE_BYTES, LARGE_BYTES, MEDIUM_BYTES, PAGE_BYTES, Slab};
 
@@ -13,9 +9,8 @@ use crate::storage::pool::{self, HALF_PAGE_BYTES, LARGE_BYTES, MEDIUM_BYTES, PAG
 pub(crate) const HEADER_WORDS: usize = 4;
 
 const WORD_BYTES: usize = size_of::<u32>();
-/// Maximum number of floats prefetched per row, chosen so that a batch fits into the L2 cache.
+/// Maximum number of floats prefetched per row. The hardware prefetcher follows a longer one.
 const PREFETCH_FLOATS_MAX: usize = 256;
-const PREFETCH_SLABS_MAX: usize = 32;
 /// The number of slabs of half a page that come first. With hundreds of tables, each has only a few
 /// pages on a shard, and the unused part of a whole one would add a tenth.
 const HALF_PAGES: usize = 12;
@@ -243,10 +238,21 @@ impl Arena {
         std::ptr::slice_from_raw_parts(start, HEADER_WORDS + floats.min(PREFETCH_FLOATS_MAX))
     }
 
-    /// Prefetches the descriptors of the slabs with the oldest rows, which are the most frequent.
+    /// Prefetches what locates a row, whose number need not be valid.
     #[inline(always)]
-    pub(crate) fn prefetch_first_slabs(&self) {
-        Prefetcher::best().range(self.slabs.as_ptr(), self.slabs.len().min(PREFETCH_SLABS_MAX));
+    pub(crate) fn prefetch_slab(&self, row: u32) {
+        if let Some(rows) = self.slabs.get(split(row, self.offset_bits).0) {
+            prefetch(rows);
+        }
+    }
+
+    /// Returns the floats of `row` if it is the row of `key`. The number need not be valid.
+    #[inline(always)]
+    pub(crate) fn floats_if(&self, row: u32, key: u64) -> Option<&[f32]> {
+        let (slab, offset) = split(row, self.offset_bits);
+        let rows = self.slabs.get(slab).filter(|rows| offset < rows.len())?;
+        let words = &rows.slab.words()[offset * self.stride()..][..self.stride()];
+        (key_of(words) == key).then(|| bytemuck::cast_slice(&words[HEADER_WORDS..]))
     }
 
     /// Returns the index of a row's slab, and its offset there.
@@ -302,12 +308,6 @@ pub(crate) fn stamp_of(header: &[u32]) -> RowStamp {
 #[inline]
 pub(crate) fn put_stamp(header: &mut [u32], stamp: RowStamp) {
     put_u64(&mut header[2..], stamp.0);
-}
-
-/// Writes an LSN into a header. An imported row stays imported.
-#[inline]
-fn put_lsn(header: &mut [u32], lsn: Lsn) {
-    put_stamp(header, RowStamp::new(lsn, stamp_of(header).is_imported()));
 }
 
 #[inline]

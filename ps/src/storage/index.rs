@@ -33,7 +33,7 @@ use std::ops::RangeInclusive;
 use downpour_core::simd::find_bytes::find_bytes;
 use downpour_core::simd::prefetch::Prefetcher;
 
-pub(crate) use adaptive::{Index, lookup_hints_in_each};
+pub(crate) use adaptive::{Index, lookup_hints};
 
 use crate::storage::pool::{Line as Bucket, PAGE_BYTES, PAGE_LINES as BUCKETS, Page};
 
@@ -113,39 +113,6 @@ impl PagedIndex {
         if let Some(page) = self.page(hash) {
             Prefetcher::best().line(&page.lines()[position(home(hash), 0)]);
         }
-    }
-
-    /// Writes to `rows` the most likely row for each of `hashes`, or [`NONE`]. Only the tag is
-    /// matched, so the caller must check the key and fall back to [`PagedIndex::find`] on a
-    /// mismatch. Accepts at most [`BATCH`] hashes.
-    #[inline(always)]
-    pub(crate) fn lookup_hints(
-        &self,
-        hashes: impl ExactSizeIterator<Item = u64>,
-        rows: &mut [u32],
-    ) {
-        let len = rows.len();
-        assert!(
-            len <= BATCH && hashes.len() == len,
-            "expected one hash per row, and at most BATCH"
-        );
-        let pages = &self.pages[..];
-        if pages.is_empty() {
-            return rows.fill(NONE);
-        }
-        let mut homes = [0u32; BATCH];
-        let mut tags = [0u32; BATCH];
-        let homes = &mut homes[..len];
-        let tags = &mut tags[..len];
-        for (at, hash) in (0..len).zip(hashes) {
-            homes[at] = (self.page_number(hash) * BUCKETS + home(hash)) as u32;
-            tags[at] = tag(hash);
-        }
-        search(tags, rows, |at, probe| {
-            let home = homes[at] as usize;
-            let page = pages[home / BUCKETS].as_ref();
-            &page.expect("every hash maps to an allocated page").lines()[position(home, probe)]
-        });
     }
 
     /// Returns the row for a hash. `same` distinguishes it from other rows with the same tag.
@@ -495,9 +462,18 @@ mod tests {
             );
         }
 
+        fn hints(&self, hashes: &[u64]) -> Vec<u32> {
+            let mut rows = vec![0; hashes.len()];
+            let tags = Vec::from_iter(hashes.iter().map(|&hash| tag(hash)));
+            search(&tags, &mut rows, |at, probe| {
+                let buckets = self.index.page(hashes[at]).map_or(&EMPTY, Page::lines);
+                &buckets[position(home(hashes[at]), probe)]
+            });
+            rows
+        }
+
         fn find(&self, hash: u64) -> Option<u32> {
-            let mut candidate = NONE;
-            self.index.lookup_hints([hash].into_iter(), std::slice::from_mut(&mut candidate));
+            let candidate = self.hints(&[hash])[0];
             assert!(candidate == NONE || (candidate as usize) < self.hashes.len());
             self.index.find(hash, |row| self.hashes[row as usize] == hash)
         }
@@ -507,9 +483,7 @@ mod tests {
                 assert_eq!(self.find(hash), Some(row as u32), "{hash:x} of {}", self.hashes.len());
             }
             for hashes in self.hashes.chunks(BATCH) {
-                let mut rows = vec![0; hashes.len()];
-                self.index.lookup_hints(hashes.iter().copied(), &mut rows);
-                for (row, &hash) in rows.into_iter().zip(hashes) {
+                for (row, &hash) in self.hints(hashes).into_iter().zip(hashes) {
                     if !self.index.spilled.contains_key(&hash) {
                         assert_eq!(Some(row), self.index.find(hash, |_| true), "{hash:x}");
                     }

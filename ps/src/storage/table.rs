@@ -6,18 +6,17 @@
 //!
 //! On a server with a disk, rarely used rows are [`Cold`] instead, in the same index.
 //!
-//! A batch is looked up in short passes over all of its keys: get row hints from the index (or, for
-//! a push, from the [`PullCache`]), prefetch the rows, compare their keys, and then use them. This
-//! overlaps the memory latencies, which accounts for most of the throughput. Shorter passes are
-//! no faster, and prefetching rows while the buckets are read is slower. Prefetching more, such as
-//! the next shard's state or the output, gains nothing, because address translation is the limit.
+//! A request is one loop over its keys, which [`RowHints`] has looked up for all tables together.
+//! That overlaps the memory latencies, which accounts for most of the throughput.
 //!
 //! **Cost.** Each row has 16 bytes of header and about 7 bytes of index in addition to its floats.
 //! Growth rehashes a few thousand rows at a time (0.1 ms), never the entire table.
 
+mod access;
 mod assignment;
 mod deletion;
 mod eviction;
+mod initial_rows;
 mod residency;
 mod rewrite;
 mod row_hints;
@@ -26,35 +25,28 @@ mod stale;
 #[cfg(test)]
 mod tests;
 
-use std::cell::RefCell;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use downpour_core::hash::mix64;
 use downpour_core::id::{Lsn, RowStamp};
-use downpour_core::model::init::{Initializer, NormalSamples};
-use downpour_core::model::optimizer::{OptimizerSpec, StepScalars, Update};
+use downpour_core::model::optimizer::OptimizerSpec;
 use downpour_core::model::storage::{RowLayout, Storage};
 use downpour_core::model::tensor_bytes::{FLOAT_BYTES, floats};
-use downpour_core::sim_bugs::{Bug, planted};
-use downpour_core::simd::instruction_set::InstructionSet;
 use downpour_proto::tensor::{KEY_BYTES, Keys, put_floats};
 
 use eviction::{LazyLifecycle, Lifecycle};
+use initial_rows::InitialRows;
 use rewrite::{Conversion, Rewrite};
-pub(crate) use row_hints::Access;
-use row_hints::HINTED_KEYS_MAX;
-pub(crate) use row_hints::RowHints;
+pub(crate) use row_hints::{Access, RowHints};
 use settings::Settings;
 pub(crate) use settings::TableConfig;
 pub(crate) use stale::StaleRows;
 
-use crate::storage::arena::{Arena, ArenaRef, Batch, HEADER_WORDS, put_key, put_stamp, stamp_of};
+use crate::storage::arena::{Arena, HEADER_WORDS, put_key, put_stamp, stamp_of};
 use crate::storage::cold::{Cold, Headers, is_cold};
 use crate::storage::index::{BATCH, Index, NONE};
-use crate::storage::pool::LINE_WORDS;
-use crate::storage::pull_cache::PullCache;
 use crate::storage::snapshot::{self, RowSnapshots, RowsOut, SnapshotId, SnapshotRange};
 
 /// The most rows of a table that a digest samples as a whole.
@@ -72,7 +64,6 @@ pub(crate) struct Table {
     /// The rows that still have earlier forms, the oldest form first.
     rewrites: Vec<Rewrite>,
     snapshots: RowSnapshots,
-    pull_cache: RefCell<PullCache>,
     /// Whether this replica has applied a gradient since the last time mark. Imports do not count,
     /// so that they cannot expire the other rows of a frozen or paused table.
     written: bool,
@@ -92,7 +83,6 @@ impl Table {
             rewrites: Vec::new(),
             settings,
             snapshots: RowSnapshots::default(),
-            pull_cache: RefCell::default(),
             written: false,
             unadmitted: 0,
             lifecycle: LazyLifecycle::default(),
@@ -130,7 +120,7 @@ impl Table {
 
     /// Removes all rows, without recording an eviction.
     pub(crate) fn take_rows(&mut self) -> (Arena, Option<Box<Cold>>) {
-        (self.index, self.pull_cache) = Default::default();
+        self.index = Index::default();
         if self.lifecycle.is_used() {
             self.lifecycle.imported_rows = 0;
         }
@@ -161,91 +151,14 @@ impl Table {
         self.rows() * row_bytes as u64 + self.lifecycle.counters.bytes() as u64
     }
 
-    /// Appends the weights of `keys` to `out`. A key that was never pushed yields its initial
-    /// values without creating a row. Returns true if every key has a hot row.
-    pub(crate) fn pull(&self, keys: Keys<'_>, hints: &mut RowHints, out: &mut BytesMut) -> bool {
-        out.reserve(keys.len() * self.settings.dim * FLOAT_BYTES);
-        if let Some((rows, samples)) = hints.take(keys) {
-            return self.pull_batch::<HINTED_KEYS_MAX>(keys, rows, Some(samples), out);
-        }
-        let mut rows = [NONE; BATCH];
-        let mut all = true;
-        for keys in keys.chunks(BATCH) {
-            let rows = &mut rows[..keys.len()];
-            self.lookup_hints(keys, rows);
-            all &= InstructionSet::best().run(
-                #[inline(always)]
-                || self.pull_batch::<BATCH>(keys, rows, None, out),
-            );
-            self.pull_cache.borrow_mut().insert(keys, rows, self.arena.len());
-        }
-        all
-    }
-
-    /// Pulls one batch. `samples` is set if `rows` come from [`RowHints`].
-    #[inline(always)]
-    fn pull_batch<const N: usize>(
-        &self,
-        keys: Keys<'_>,
-        rows: &mut [u32],
-        samples: Option<&mut NormalSamples>,
-        out: &mut BytesMut,
-    ) -> bool {
-        let mut batch = Batch::<_, N>::new(&self.arena);
-        let prefetch_floats = samples.is_none().then_some(self.settings.dim);
-        if !self.finder().resolve(&mut batch, keys, rows, prefetch_floats) {
-            match samples {
-                Some(samples) => self.put_with_new(&batch, (keys, rows), samples, out),
-                None => {
-                    self.put_with_new(&batch, (keys, rows), &mut self.presample(keys, rows), out);
-                }
-            }
-            return false;
-        }
-        match self.settings.dim {
-            _ if self.settings.layout.is_packed() => {
-                self.put_with_new(&batch, (keys, rows), &mut NormalSamples::default(), out);
-            }
-            // A copy of constant length is inlined. For a short row, a call to `memcpy` costs more
-            // than the copy.
-            LINE_WORDS => put_rows(&batch, LINE_WORDS, out),
-            dim => put_rows(&batch, dim, out),
-        }
-        true
-    }
-
-    /// Appends the weights of a batch of `keys`, using initial values for the keys without a row.
-    #[inline(never)]
-    fn put_with_new<const N: usize>(
-        &self,
-        batch: &Batch<&Arena, N>,
-        (keys, rows): (Keys<'_>, &[u32]),
-        samples: &mut NormalSamples,
-        out: &mut BytesMut,
-    ) {
-        let mut weights = vec![0.0; self.settings.dim];
-        let copies = self.copy_cold(rows, &[]);
-        let mut copies = copies.iter().map(Vec::as_slice);
-        for ((words, key), &row) in batch.floats(self.arena.width()).zip(keys.iter()).zip(rows) {
-            match if is_cold(row) { copies.next() } else { words } {
-                Some(words) if !self.settings.layout.is_packed() => {
-                    put_floats(out, &words[..self.settings.dim]);
-                    continue;
-                }
-                Some(words) => self.settings.layout.decode(words, &mut weights),
-                None => self.settings.initializer.write(key, samples, &mut weights),
-            }
-            put_floats(out, &weights);
-        }
-    }
-
     /// Returns true if `key` has a row.
     pub(crate) fn contains(&self, key: u64) -> bool {
         self.find(key).is_some()
     }
 
     fn find(&self, key: u64) -> Option<u32> {
-        self.finder().find(&self.arena, key)
+        let headers = self.headers();
+        self.index.find(hash(key, self.settings.salt), |row| headers.key(row) == key)
     }
 
     /// Appends the optimizer slots of a row from [`Table::words`], or those of a new row.
@@ -259,46 +172,6 @@ impl Table {
             None => self.settings.optimizer.init_state(&mut values),
         }
         put_floats(out, &values[self.settings.dim..self.width()]);
-    }
-
-    /// Precomputes the samples for the initial values of the keys without a row.
-    #[inline(never)]
-    fn presample(&self, keys: Keys<'_>, rows: &[u32]) -> NormalSamples {
-        let new = keys.iter().zip(rows).filter(|&(_, &row)| row == NONE);
-        Initializer::presample(
-            new.map(|(key, _)| (&self.settings.initializer, key, self.settings.dim)),
-        )
-    }
-
-    /// Applies one gradient to each of `keys`, which must be ascending. `gradients` holds `dim`
-    /// floats per key. Returns the number of elements skipped because they would not be finite.
-    pub(crate) fn push(
-        &mut self,
-        keys: Keys<'_>,
-        hints: &mut RowHints,
-        gradients: &[u8],
-        scalars: &StepScalars,
-        lsn: Lsn,
-    ) -> u64 {
-        let update = self.settings.optimizer.update(scalars);
-        self.written = true;
-        if self.settings.admits {
-            let dropped = self.admit(keys, lsn);
-            let keys = remove_items(keys.as_bytes(), KEY_BYTES, &dropped);
-            let gradients = remove_items(gradients, self.settings.dim * FLOAT_BYTES, &dropped);
-            return self.push_batches(Keys::trusted(&keys), &gradients, &update, lsn);
-        }
-        if let Some((rows, samples)) = hints.take(keys) {
-            return self.push_batch::<HINTED_KEYS_MAX>(
-                keys,
-                rows,
-                Some(samples),
-                gradients,
-                &update,
-                lsn,
-            );
-        }
-        self.push_batches(keys, gradients, &update, lsn)
     }
 
     /// Counts the keys that have no row. Returns the positions of those that get none yet.
@@ -327,78 +200,17 @@ impl Table {
         std::mem::take(&mut self.unadmitted)
     }
 
-    #[inline(always)]
-    fn push_batches(&mut self, keys: Keys<'_>, gradients: &[u8], update: &Update, lsn: Lsn) -> u64 {
-        let gradients = gradients.chunks(BATCH * self.settings.dim * FLOAT_BYTES);
-        let mut rows = [NONE; BATCH];
-        let mut skipped = 0;
-        for (keys, gradients) in keys.chunks(BATCH).zip(gradients) {
-            let rows = &mut rows[..keys.len()];
-            if !self.pull_cache.get_mut().take(keys, rows) {
-                self.lookup_hints(keys, rows);
-            }
-            skipped += InstructionSet::best().run(
-                #[inline(always)]
-                || self.push_batch::<BATCH>(keys, rows, None, gradients, update, lsn),
-            );
-        }
-        skipped
-    }
-
-    /// Pushes one batch. `samples` is set if `rows` come from [`RowHints`].
-    #[inline(always)]
-    fn push_batch<const N: usize>(
-        &mut self,
-        keys: Keys<'_>,
-        rows: &mut [u32],
-        samples: Option<&mut NormalSamples>,
-        gradients: &[u8],
-        update: &Update,
-        lsn: Lsn,
-    ) -> u64 {
-        let seed = self.rounding_seed(lsn);
-        let finder =
-            Finder { index: &self.index, cold: self.cold.as_deref(), salt: self.settings.salt };
-        let prefetch_floats = samples.is_none().then_some(self.arena.width());
-        let mut batch = Batch::<_, N>::new(&mut self.arena);
-        if !finder.resolve(&mut batch, keys, rows, prefetch_floats) || !self.snapshots.is_empty() {
-            match samples {
-                Some(samples) => self.prepare(keys, rows, samples),
-                None => {
-                    let mut samples = self.presample(keys, rows);
-                    self.prepare(keys, rows, &mut samples);
-                }
-            }
-            batch = Batch::new(&mut self.arena);
-            batch.locate(rows);
-        }
-        batch.change(lsn, |rows| {
-            if self.settings.layout.is_plain() {
-                return update.apply_all(self.settings.dim, rows, gradients);
-            }
-            let mut gradients = gradients.chunks_exact(self.settings.dim * FLOAT_BYTES);
-            apply_encoded(
-                (self.settings.dim, self.settings.layout),
-                (keys, rows),
-                seed,
-                |weights, state| update.apply(weights, state, gradients.next().unwrap_or_default()),
-            )
-        })
-    }
-
-    fn rounding_seed(&self, lsn: Lsn) -> u64 {
-        let local = if planted(Bug::LocalRounding) { self.lifecycle.local.forgotten.0 } else { 0 };
-        mix64(lsn.0 ^ local) ^ self.settings.salt
-    }
-
     /// Creates the missing rows, loads the cold ones, and saves those that open snapshots need.
-    fn prepare(&mut self, keys: Keys<'_>, rows: &mut [u32], samples: &mut NormalSamples) {
+    fn prepare(&mut self, keys: Keys<'_>, rows: &mut [u32]) {
+        let Settings { initializer, dim, .. } = *self.settings;
+        let new = keys.iter().zip(&*rows).filter(|&(_, &row)| row == NONE);
+        let initial = &mut InitialRows::new(new.map(|(key, _)| (initializer, key, dim)).collect());
         if self.cold.is_some() {
             self.load_all(rows);
         }
         for (row, key) in rows.iter_mut().zip(keys.iter()) {
             match *row {
-                NONE => *row = self.create(key, samples),
+                NONE => *row = self.create(key, initial),
                 row => self.snapshots.before_write(&self.arena, row),
             }
         }
@@ -488,34 +300,28 @@ impl Table {
         }
     }
 
-    /// Writes a row hint for each of `keys` to `rows`. A hint is a row number that the caller must
-    /// check against the key. Accepts at most [`BATCH`] keys.
-    fn lookup_hints(&self, keys: Keys<'_>, rows: &mut [u32]) {
-        let finder = self.finder();
-        InstructionSet::best().run(
-            #[inline(always)]
-            move || {
-                finder.index.lookup_hints(keys.iter().map(move |key| hash(key, finder.salt)), rows);
-            },
-        );
-    }
-
     /// Writes the row of each of `keys`, or [`NONE`], and prefetches its first `floats` floats.
     /// Accepts at most [`BATCH`] keys.
     fn look_up(&self, keys: Keys<'_>, rows: &mut [u32], floats: usize) {
-        self.lookup_hints(keys, rows);
-        self.finder().resolve(&mut Batch::<_, BATCH>::new(&self.arena), keys, rows, Some(floats));
+        row_hints::lookup_hints(keys.iter().map(|key| (self, key)), rows);
+        for (&row, key) in rows.iter().zip(keys.iter()) {
+            match is_cold(row) {
+                true => self.prefetch_search(key, row),
+                false => row_hints::prefetch(&self.arena.extent(row, floats)),
+            }
+        }
+        for (row, key) in rows.iter_mut().zip(keys.iter()) {
+            if self.arena.floats_if(*row, key).is_none() {
+                *row = self.find(key).unwrap_or(NONE);
+            }
+        }
     }
 
-    fn finder(&self) -> Finder<'_> {
-        Finder { index: &self.index, cold: self.cold.as_deref(), salt: self.settings.salt }
-    }
-
-    fn create(&mut self, key: u64, samples: &mut NormalSamples) -> u32 {
+    fn create(&mut self, key: u64, initial: &mut InitialRows) -> u32 {
         let row = self.add(key);
         let floats = self.settings.layout.floats;
         overwrite(self.settings.layout, self.arena.row_mut(row).1, |values| {
-            self.settings.initializer.write(key, samples, &mut values[..self.settings.dim]);
+            initial.write(&self.settings.initializer, key, &mut values[..self.settings.dim]);
             self.settings.optimizer.init_state(&mut values[self.settings.dim..floats]);
             values[floats..].fill(0.0);
         });
@@ -652,41 +458,6 @@ fn overwrite(layout: RowLayout, words: &mut [f32], write: impl FnOnce(&mut [f32]
     layout.encode(&values, words);
 }
 
-/// Calls `apply` with the weights and slots of each row, which may be packed or count its updates.
-/// The rounding of a row depends on its key and on `seed`.
-#[inline(never)]
-fn apply_encoded(
-    (dim, layout): (usize, RowLayout),
-    (keys, rows): (Keys<'_>, &mut [&mut [f32]]),
-    seed: u64,
-    mut apply: impl FnMut(&mut [f32], &mut [f32]) -> u32,
-) -> u64 {
-    let is_plain = layout.is_plain();
-    let mut values = if is_plain { Vec::new() } else { vec![0.0; layout.values()] };
-    let mut skipped = 0;
-    InstructionSet::best().run(
-        #[inline(always)]
-        || {
-            for (words, key) in rows.iter_mut().zip(keys.iter()) {
-                let row = if is_plain {
-                    &mut **words
-                } else {
-                    layout.decode(words, &mut values);
-                    &mut values
-                };
-                let (floats, updates) = row.split_at_mut(layout.floats);
-                let (weights, state) = floats.split_at_mut(dim);
-                skipped += u64::from(apply(weights, state));
-                if !is_plain {
-                    updates.iter_mut().for_each(|updates| *updates += 1.0);
-                    layout.encode_stochastically(&values, words, mix64(key ^ seed) as u32);
-                }
-            }
-        },
-    );
-    skipped
-}
-
 /// Copies items of `width` bytes, omitting those at the ascending `positions`.
 pub(crate) fn remove_items(items: &[u8], width: usize, positions: &[usize]) -> Bytes {
     // An optional tensor stays absent.
@@ -701,65 +472,6 @@ pub(crate) fn remove_items(items: &[u8], width: usize, positions: &[usize]) -> B
     }
     rest.extend_from_slice(&items[start..]);
     rest.into()
-}
-
-/// Looks up the rows of keys. It does not borrow the arena, so that the rows can be borrowed
-/// mutably.
-#[derive(Clone, Copy)]
-struct Finder<'a> {
-    index: &'a Index,
-    cold: Option<&'a Cold>,
-    salt: u64,
-}
-
-impl Finder<'_> {
-    /// Resolves row hints to the row of each key, or [`NONE`], and loads them into the batch.
-    /// Returns true if every key has a hot row. `prefetch_floats` is the number of floats to
-    /// prefetch per row, or `None` if the rows were already prefetched.
-    #[inline(always)]
-    fn resolve<const N: usize>(
-        self,
-        batch: &mut Batch<impl ArenaRef, N>,
-        keys: Keys<'_>,
-        rows: &mut [u32],
-        prefetch_floats: Option<usize>,
-    ) -> bool {
-        match prefetch_floats {
-            Some(floats) => {
-                let absent = |position: usize| self.prefetch(keys, position, rows[position]);
-                batch.locate_and_prefetch(rows, floats, absent);
-            }
-            None => batch.locate(rows),
-        }
-        batch.resolve(keys, rows, |arena, key| self.find(arena, key))
-    }
-
-    /// Prefetches the index bucket of the key at `position`, and the header of a cold `hint`.
-    #[cold]
-    #[inline(never)]
-    fn prefetch(self, keys: Keys<'_>, position: usize, hint: u32) {
-        if let Some(key) = keys.get(position) {
-            self.index.prefetch(hash(key, self.salt));
-        }
-        if let Some(cold) = self.cold.filter(|_| is_cold(hint)) {
-            cold.prefetch_hint(hint);
-        }
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn find(self, arena: &Arena, key: u64) -> Option<u32> {
-        let headers = Headers { hot: arena, cold: self.cold };
-        self.index.find(hash(key, self.salt), |row| headers.key(row) == key)
-    }
-}
-
-/// Appends the weights of a batch in which every key has a row.
-#[inline(always)]
-fn put_rows<const N: usize>(batch: &Batch<&Arena, N>, dim: usize, out: &mut BytesMut) {
-    for weights in batch.floats(dim) {
-        put_floats(out, weights.expect("every key has a row"));
-    }
 }
 
 #[inline(always)]

@@ -3,7 +3,7 @@
 //!
 //! For each update, the primary evaluates [`OptimizerSpec::scalars`] once and writes the result
 //! into the log record. Every replica builds an [`Update`] from the variable's definition and those
-//! scalars, then calls [`Update::apply_all`] on its rows, reading the gradients directly from the
+//! scalars, then calls [`Update::apply`] on each row, reading the gradients directly from the
 //! receive buffer. The `row` module has the loop over a row's elements, and each optimizer's module
 //! defines the update of one element.
 //!
@@ -430,33 +430,8 @@ impl Update {
             "gradient length must match the row"
         );
         self.project(weights);
-        let skipped = self.run(std::iter::once(Row { weights, state, bytes: gradient }));
+        let skipped = self.run(Row { weights, state, bytes: gradient });
         self.project(weights);
-        skipped as u32
-    }
-
-    /// Like [`Update::apply`], for many rows. Each row has `dim` weights followed by its slots, and
-    /// `gradients` holds the rows' gradients consecutively. The kernel is dispatched once for all
-    /// rows, because dispatch costs more than the arithmetic of a short row.
-    ///
-    /// # Panics
-    ///
-    /// Panics if there is not exactly one gradient per row, or if a row's slots do not match its
-    /// weights.
-    pub fn apply_all(&self, dim: usize, rows: &mut [&mut [f32]], gradients: &[u8]) -> u64 {
-        assert_eq!(
-            gradients.len(),
-            rows.len() * dim * FLOAT_BYTES,
-            "gradient length must match the rows"
-        );
-        self.project_all(dim, rows);
-        let skipped = match dim {
-            // When the compiler knows that a row is exactly one group, it eliminates the inner
-            // loop.
-            row::WIDE => self.run(row::with_gradients(|| row::WIDE, rows, gradients)),
-            _ => self.run(row::with_gradients(move || dim, rows, gradients)),
-        };
-        self.project_all(dim, rows);
         skipped
     }
 
@@ -468,53 +443,38 @@ impl Update {
         }
     }
 
-    #[inline]
-    fn project_all(&self, dim: usize, rows: &mut [&mut [f32]]) {
-        if let Some(projection) = &self.projection {
-            rows.iter_mut().for_each(|row| projection.apply(&mut row[..dim]));
-        }
-    }
-
-    fn run<'a>(&self, rows: impl Iterator<Item = Row<'a>>) -> u64 {
+    #[inline(always)]
+    fn run(&self, row: Row<'_>) -> u32 {
         match self.kernel {
-            Kernel::Sgd(kernel) => self.run_kernel(kernel, rows),
-            Kernel::Momentum(kernel) => self.run_kernel(kernel, rows),
-            Kernel::Adagrad(kernel) => self.run_kernel(kernel, rows),
-            Kernel::RowwiseAdagrad(kernel) => self.run_kernel(kernel, rows),
-            Kernel::RmsProp(kernel) => self.run_kernel(kernel, rows),
-            Kernel::Adam(kernel) => self.run_kernel(kernel, rows),
-            Kernel::Ftrl(kernel) => self.run_kernel(kernel, rows),
-            Kernel::Average(kernel) => self.run_kernel(kernel, rows),
-            Kernel::Merge(kernel) => self.run_with(kernel, Unmodified, rows),
-            Kernel::Count => self.run_with(Count, Unmodified, rows),
-            Kernel::Latest => self.run_with(Latest, Unmodified, rows),
+            Kernel::Sgd(ref kernel) => self.run_kernel(kernel, row),
+            Kernel::Momentum(ref kernel) => self.run_kernel(kernel, row),
+            Kernel::Adagrad(ref kernel) => self.run_kernel(kernel, row),
+            Kernel::RowwiseAdagrad(ref kernel) => self.run_kernel(kernel, row),
+            Kernel::RmsProp(ref kernel) => self.run_kernel(kernel, row),
+            Kernel::Adam(ref kernel) => self.run_kernel(kernel, row),
+            Kernel::Ftrl(ref kernel) => self.run_kernel(kernel, row),
+            Kernel::Average(ref kernel) => self.run_kernel(kernel, row),
+            Kernel::Merge(ref kernel) => self.run_with(kernel, Unmodified, row),
+            Kernel::Count => self.run_with(&Count, Unmodified, row),
+            Kernel::Latest => self.run_with(&Latest, Unmodified, row),
         }
     }
 
-    fn run_kernel<'a>(&self, kernel: impl row::Kernel, rows: impl Iterator<Item = Row<'a>>) -> u64 {
+    #[inline(always)]
+    fn run_kernel(&self, kernel: &impl row::Kernel, row: Row<'_>) -> u32 {
         match self.modified {
-            None => self.run_with(kernel, Unmodified, rows),
-            Some(modified) => self.run_with(kernel, modified, rows),
+            None => self.run_with(kernel, Unmodified, row),
+            Some(modified) => self.run_with(kernel, modified, row),
         }
     }
 
-    fn run_with<'a>(
-        &self,
-        kernel: impl row::Kernel,
-        gradient: impl Gradient,
-        rows: impl Iterator<Item = Row<'a>>,
-    ) -> u64 {
+    #[inline(always)]
+    fn run_with(&self, kernel: &impl row::Kernel, gradient: impl Gradient, row: Row<'_>) -> u32 {
         self.instructions.run(
             #[inline(always)]
-            move || {
-                let mut skipped = 0;
-                for row in rows {
-                    skipped += match gradient.for_row(&row) {
-                        Some(gradient) => u64::from(kernel.apply(row, gradient)),
-                        None => row.weights.len() as u64,
-                    };
-                }
-                skipped
+            move || match gradient.for_row(&row) {
+                Some(gradient) => kernel.apply(row, gradient),
+                None => row.weights.len() as u32,
             },
         )
     }

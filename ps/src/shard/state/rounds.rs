@@ -17,9 +17,10 @@ use downpour_proto::transport::grpc::MESSAGE_BYTES_MAX;
 use super::{
     ApplyError, ApplyStats, FiniteCheck, Parameters, ShardState, UninitializedBlocks, VariableState,
 };
+use crate::storage::pull_cache::PullCache;
 use crate::storage::record::{Blocks, Change, EndRound, Push, RoundStep, Update};
 use crate::storage::rounds::{Contribution, GradientSum, cost, merged_blocks, update_cost};
-use crate::storage::table::{Admission, RowHints};
+use crate::storage::table::{Access, Admission, RowHints};
 
 /// Maximum bytes of all sessions' contributions to a round on one shard. Pushes beyond this limit
 /// are rejected.
@@ -330,7 +331,10 @@ impl VariableState {
     fn apply_in_round(&mut self, change: &Change, scalars: &StepScalars, lsn: Lsn) -> u64 {
         match (&mut self.parameters, change) {
             (Parameters::Table(table), Change::Rows { keys, gradients }) => {
-                table.push(Keys::trusted(keys), &mut RowHints::default(), gradients, scalars, lsn)
+                let keys = Keys::trusted(keys);
+                let list = std::iter::once((&*table, keys));
+                let mut hints = RowHints::compute(list, Access::Push, &mut PullCache::default());
+                table.push(keys, &mut hints, gradients, scalars, lsn)
             }
             (Parameters::Dense(dense), Change::Gradients(blocks)) => {
                 dense.push(&blocks.numbers, &blocks.floats, Encoding::Exact, scalars, None, lsn)

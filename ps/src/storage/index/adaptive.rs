@@ -73,23 +73,6 @@ impl Index {
         }
     }
 
-    #[inline(always)]
-    pub(crate) fn lookup_hints(
-        &self,
-        hashes: impl ExactSizeIterator<Item = u64>,
-        rows: &mut [u32],
-    ) {
-        match self {
-            Self::Tags(tags) => {
-                for (row, hash) in rows.iter_mut().zip(hashes) {
-                    *row = candidates(tags, hash).next().unwrap_or(NONE);
-                }
-            }
-            Self::Compact(compact) => compact.lookup_hints(hashes, rows),
-            Self::Paged(paged) => paged.lookup_hints(hashes, rows),
-        }
-    }
-
     pub(crate) fn find(&self, hash: u64, same: impl Fn(u32) -> bool) -> Option<u32> {
         match self {
             Self::Tags(tags) => candidates(tags, hash).find(|&row| same(row)),
@@ -184,12 +167,11 @@ enum Buckets<'a> {
     Page(&'a Option<Page>),
 }
 
-/// Like [`Index::lookup_hints`], but each hash is looked up in its own index.
+/// Writes to `rows` the most likely row for each hash in its index, or [`NONE`]. Only the tag is
+/// matched, so the caller must check the key and fall back to [`Index::find`] on a mismatch.
+/// Accepts at most [`BATCH`] hashes.
 #[inline(always)]
-pub(crate) fn lookup_hints_in_each<'a>(
-    hashes: impl Iterator<Item = (&'a Index, u64)>,
-    rows: &mut [u32],
-) {
+pub(crate) fn lookup_hints<'a>(hashes: impl Iterator<Item = (&'a Index, u64)>, rows: &mut [u32]) {
     let mut places = [0u8; BATCH];
     let mut buckets = [Buckets::Page(&None); BATCH];
     let mut homes = [0u8; BATCH];
@@ -243,12 +225,9 @@ mod tests {
         assert!((0..).zip(hashes).all(|(row, &hash)| find(hash) == Some(row)));
         assert_eq!(find(mix64(u64::MAX)), None);
         for hashes in hashes.chunks(BATCH) {
-            let mut alone = vec![0; hashes.len()];
-            let mut together = vec![0; hashes.len()];
-            index.lookup_hints(hashes.iter().copied(), &mut alone);
-            lookup_hints_in_each(hashes.iter().map(|&hash| (index, hash)), &mut together);
-            assert_eq!(alone, together);
-            let wrong = hashes.iter().zip(alone).filter(|&(&hash, row)| find(hash) != Some(row));
+            let mut hints = vec![0; hashes.len()];
+            lookup_hints(hashes.iter().map(|&hash| (index, hash)), &mut hints);
+            let wrong = hashes.iter().zip(hints).filter(|&(&hash, row)| find(hash) != Some(row));
             assert!(wrong.count() <= 3 + hashes.len() / 8, "most hints are right");
         }
     }

@@ -2,10 +2,7 @@
 //! would add a sixth to a table with two hundred rows on a shard, and finding it takes two more
 //! cache misses.
 
-use super::{
-    BATCH, BUCKETS, Bucket, PAGE_ROWS, find_in, home, position_in, put, renumber_in, search,
-    stored_rows, tag,
-};
+use super::{BUCKETS, Bucket, PAGE_ROWS, find_in, put, renumber_in, stored_rows};
 use crate::storage::pool::Slab;
 
 /// A map from key hashes to row numbers, with the methods of [`super::PagedIndex`]. The number of
@@ -44,20 +41,6 @@ impl CompactIndex {
 
     fn buckets_mut(&mut self) -> &mut [Bucket] {
         self.buckets.words_mut().as_chunks_mut().0
-    }
-
-    #[inline(always)]
-    pub(super) fn lookup_hints(&self, hashes: impl Iterator<Item = u64>, rows: &mut [u32]) {
-        let buckets = self.buckets();
-        let mut homes = [0u8; BATCH];
-        let mut tags = [0u32; BATCH];
-        for (at, hash) in (0..rows.len()).zip(hashes) {
-            homes[at] = home(hash) as u8;
-            tags[at] = tag(hash);
-        }
-        search(&tags[..rows.len()], rows, |at, probe| {
-            &buckets[position_in(buckets, homes[at].into(), probe)]
-        });
     }
 
     pub(super) fn find(&self, hash: u64, same: impl Fn(u32) -> bool) -> Option<u32> {

@@ -31,8 +31,7 @@ impl Table {
         for keys in keys.chunks(BATCH) {
             let rows = &mut batch[..keys.len()];
             self.look_up(keys, rows, self.arena.width());
-            let mut samples = self.presample(keys, rows);
-            self.prepare(keys, rows, &mut samples);
+            self.prepare(keys, rows);
             for (&row, values) in rows.iter().zip(&mut values) {
                 let stamp =
                     RowStamp::new(stamp.lsn(), stamp.is_imported() || self.is_imported(row));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use downpour_core::model::optimizer::Sgd;
+use downpour_core::model::optimizer::{Sgd, StepScalars};
 use downpour_core::model::tensor_bytes::floats;
 use proptest::prelude::*;
 
@@ -11,6 +11,7 @@ use downpour_core::model::init::Init;
 use super::*;
 use crate::storage::disk::checksum;
 use crate::storage::pool::LARGE_BYTES;
+use crate::storage::pull_cache::PullCache;
 
 pub(super) fn counting(dim: usize, init: Init) -> Table {
     let optimizer = OptimizerSpec::Sgd(Sgd { learning_rate: -1.0 });
@@ -21,14 +22,21 @@ pub(super) fn raw_keys(keys: impl IntoIterator<Item = u64>) -> Vec<u8> {
     keys.into_iter().flat_map(u64::to_le_bytes).collect()
 }
 
+fn hints(table: &Table, keys: &[u64], access: Access, cache: &mut PullCache) -> RowHints {
+    let raw = raw_keys(keys.iter().copied());
+    RowHints::compute([(table, Keys::trusted(&raw))].into_iter(), access, cache)
+}
+
 pub(super) fn pulled(table: &Table, keys: &[u64]) -> Vec<f32> {
     let mut out = BytesMut::new();
-    table.pull(Keys::trusted(&raw_keys(keys.iter().copied())), &mut RowHints::default(), &mut out);
+    let mut hints = hints(table, keys, Access::Pull, &mut PullCache::default());
+    table.pull(Keys::trusted(&raw_keys(keys.iter().copied())), &mut hints, &mut out);
     floats(&out).collect()
 }
 
 pub(super) fn push_ones(table: &mut Table, keys: &[u64], lsn: u64) {
-    push_with_hints(table, keys, &mut RowHints::default(), lsn);
+    let mut hints = hints(table, keys, Access::Push, &mut PullCache::default());
+    push_with_hints(table, keys, &mut hints, lsn);
 }
 
 pub(super) fn push_with_hints(table: &mut Table, keys: &[u64], hints: &mut RowHints, lsn: u64) {
@@ -76,13 +84,17 @@ fn push_finds_its_rows_despite_a_stale_pull_cache() {
     push_ones(&mut table, &(0..10_000).map(|key| key * 2).collect::<Vec<_>>(), 1);
     let mut keys: Vec<u64> = (0..100).map(|key| key * 10).collect();
     (keys[1], keys[2], keys[3]) = (11, 21, 31);
-    pulled(&table, &keys);
+    let cache = &mut PullCache::default();
+    hints(&table, &keys, Access::Pull, cache);
     // One key gets a row after the pull, and the push has the pull's fingerprint but different
     // keys.
     push_ones(&mut table, &[11], 2);
     (keys[3], keys[4], keys[5]) = (32, 42, 51);
-    push_ones(&mut table, &keys, 3);
-    assert!(!table.pull_cache.get_mut().take(Keys::trusted(&raw_keys(keys)), &mut [0; 100]));
+    let first_hints = |mut hints: RowHints| [hints.take(), hints.take()];
+    let mut stale = hints(&table, &keys, Access::Push, cache);
+    // The push has consumed the entry, so the next one finds the new row.
+    assert_eq!(first_hints(hints(&table, &keys, Access::Push, cache))[1], table.find(11).unwrap());
+    push_with_hints(&mut table, &keys, &mut stale, 3);
     let counts = pulled(&table, &[11, 21, 31, 32, 40, 42, 50, 51, 60]);
     assert_eq!(counts, [2.0, 1.0, 0.0, 2.0, 1.0, 2.0, 1.0, 1.0, 2.0]);
     assert_eq!(table.rows(), 10_003);

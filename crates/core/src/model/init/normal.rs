@@ -35,18 +35,35 @@ pub struct NormalSamples {
     values: Vec<f64>,
     /// Number of rows that were consumed or skipped.
     taken: usize,
+    /// The streams and lengths of the rows that follow `rows`.
+    later: std::vec::IntoIter<(u64, usize)>,
 }
 
 impl NormalSamples {
-    /// Precomputes samples for rows with the given streams and lengths, up to [`AHEAD_MAX`]
-    /// elements.
+    /// Precomputes samples for rows with the given streams and lengths, [`AHEAD_MAX`] elements at a
+    /// time.
     pub(super) fn precompute(rows: impl Iterator<Item = (u64, usize)>) -> Self {
+        let mut samples = Self { later: Vec::from_iter(rows).into_iter(), ..Self::default() };
+        samples.refill();
+        samples
+    }
+
+    /// Computes the rows that have not been taken, as far as they fit.
+    fn refill(&mut self) {
+        let mut later = std::mem::take(&mut self.later);
+        if later.len() == 0 {
+            return;
+        }
         let mut count = 0;
-        let rows = rows.take_while(|(_, len)| {
+        let is_within = |(_, len): &&(u64, usize)| {
             count += len;
-            count <= AHEAD_MAX
-        });
-        Self::compute_with(InstructionSet::best(), rows)
+            count - len < AHEAD_MAX
+        };
+        let rows = later.as_slice().iter().take_while(is_within).count();
+        let left = self.rows[self.taken..].iter().map(|(stream, range)| (*stream, range.len()));
+        let next =
+            Self::compute_with(InstructionSet::best(), left.chain(later.by_ref().take(rows)));
+        *self = Self { later, ..next };
     }
 
     fn compute_with(
@@ -67,7 +84,7 @@ impl NormalSamples {
                 quantiles(&mut values);
             },
         );
-        NormalSamples { rows, values, taken: 0 }
+        NormalSamples { rows, values, ..Self::default() }
     }
 
     /// Writes a row with the given mean and standard deviation, computing its samples if they were
@@ -90,6 +107,9 @@ impl NormalSamples {
 
     #[inline]
     fn take(&mut self, stream: u64, len: usize) -> Option<&[f64]> {
+        if self.rows.len() - self.taken <= SKIPPED_MAX {
+            self.refill();
+        }
         let mut next = self.rows[self.taken..].iter().take(SKIPPED_MAX + 1);
         self.taken += 1 + next
             .position(|(row_stream, values)| (*row_stream, values.len()) == (stream, len))?;
@@ -295,11 +315,13 @@ mod tests {
 
     #[test]
     fn samples_are_bounded_and_taken_in_order_with_few_skips() {
-        let mut samples = NormalSamples::precompute((0..).map(|stream| (stream, 16)));
+        let mut samples = NormalSamples::precompute((0..3000).map(|stream| (stream, 16)));
         assert_eq!(samples.values.len(), AHEAD_MAX);
         let wanted = [(0, 16), (99, 16), (1, 17), (1, 16), (6, 16), (5, 16)];
         let found = wanted.map(|(stream, len)| samples.take(stream, len).is_some());
         assert_eq!(found, [true, false, false, true, true, false]);
+        assert!((7..3000).step_by(2).all(|stream| samples.take(stream, 16).is_some()));
+        assert!(samples.values.len() < 2 * AHEAD_MAX);
     }
 
     proptest! {

@@ -188,9 +188,6 @@ mod tests {
         let mut one = [30.0, 40.0];
         update.apply(&mut one, &mut [], &gradient);
         assert_eq!(one, [-4.0, 3.0]);
-        let mut other = [30.0, 40.0];
-        update.apply_all(2, &mut [&mut other[..]], &gradient);
-        assert_eq!(other, one);
     }
 
     #[test]

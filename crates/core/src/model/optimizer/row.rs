@@ -8,7 +8,7 @@ use crate::model::tensor_bytes::{FLOAT_BYTES, float};
 use crate::simd::prefetch::prefetch_near;
 
 /// Number of elements in the widest group, which fills one cache line.
-pub(super) const WIDE: usize = 16;
+const WIDE: usize = 16;
 /// Prefetch distance, in floats, for gradients and dense blocks. The hardware prefetcher stops at
 /// page boundaries and is inactive while many other requests are in flight.
 const PREFETCH_FLOATS: usize = 512;
@@ -32,24 +32,6 @@ pub(super) struct Row<'a> {
     pub(super) weights: &'a mut [f32],
     pub(super) state: &'a mut [f32],
     pub(super) bytes: &'a [u8],
-}
-
-/// Pairs each row of `dim()` weights and slots with its part of `gradients`. `dim` is a closure so
-/// that a constant dimension gets its own monomorphized code.
-pub(super) fn with_gradients<'a>(
-    dim: impl Fn() -> usize,
-    rows: &'a mut [&mut [f32]],
-    mut gradients: &'a [u8],
-) -> impl Iterator<Item = Row<'a>> {
-    rows.iter_mut().map(
-        #[inline(always)]
-        move |floats| {
-            let (weights, state) = floats.split_at_mut(dim());
-            let bytes;
-            (bytes, gradients) = gradients.split_at(dim() * FLOAT_BYTES);
-            Row { weights, state, bytes }
-        },
-    )
 }
 
 /// A transformation of the received gradient, applied before the optimizer sees it.

@@ -478,7 +478,7 @@ proptest! {
     }
 
     #[test]
-    fn batched_rows_match_single_rows_on_every_instruction_set(
+    fn rows_get_the_same_bits_on_every_instruction_set(
         dim in prop_oneof![Just(16), 1usize..40],
         elements in prop::collection::vec((-1e3f32..1e3, prop_oneof![30 => -1e3f32..1e3, 1 => finite()]), 120),
     ) {
@@ -492,9 +492,13 @@ proptest! {
             let after: Vec<f32> = alone.iter().flat_map(floats).collect();
             for set in InstructionSet::all().into_iter().filter_map(|(_, set)| set) {
                 let mut together = before.clone();
-                let mut rows: Vec<&mut [f32]> = together.chunks_mut(before.len() / 3).collect();
                 let update = spec.update_with(&spec.scalars(1, 0), set);
-                prop_assert_eq!(update.apply_all(dim, &mut rows, &bytes(&gradients)), u64::from(skipped));
+                let rows = together.chunks_mut(before.len() / 3).zip(gradients.chunks(dim));
+                let applied = rows.map(|(row, gradient)| {
+                    let (weights, state) = row.split_at_mut(dim);
+                    update.apply(weights, state, &bytes(gradient))
+                });
+                prop_assert_eq!(applied.sum::<u32>(), skipped);
                 prop_assert_eq!(bytes(&together), bytes(&after), "{:?} {:?}", set, spec);
             }
         }
