@@ -327,10 +327,8 @@ pub(crate) struct Columns {
 /// The number of keys of a feature in a batch, and the length of its longest bag.
 type Extent = (i64, i64);
 
-fn extents(lengths: &[i64], size: usize) -> Vec<Extent> {
-    let extent =
-        |bags: &[i64]| -> Extent { (bags.iter().sum(), bags.iter().copied().max().unwrap_or(0)) };
-    lengths.chunks(size.max(1)).map(extent).collect()
+fn extent(bags: &[i64]) -> Extent {
+    (bags.iter().sum(), bags.iter().copied().max().unwrap_or(0))
 }
 
 impl Columns {
@@ -343,9 +341,18 @@ impl Columns {
         let mut value_weights = Vec::new();
         values.reserve(batch.features.iter().map(|feature| feature.keys.len()).sum());
         lengths.reserve(batch.features.len() * batch.rows());
+        let mut extents = Vec::with_capacity(batch.features.len());
         for feature in &batch.features {
             values.extend(&feature.keys);
-            lengths.extend(feature.offsets.windows(2).map(|pair| i64::from(pair[1] - pair[0])));
+            let start = lengths.len();
+            if feature.has_one_key_per_row() {
+                lengths.resize(start + batch.rows(), 1);
+                extents.push((batch.rows() as i64, 1));
+            } else {
+                let bags = feature.offsets.iter().zip(&feature.offsets[1..]);
+                lengths.extend(bags.map(|(start, end)| i64::from(end - start)));
+                extents.push(extent(&lengths[start..]));
+            }
             if has_weights {
                 value_weights.extend(&feature.weights);
                 value_weights.resize(values.len(), 1.0);
@@ -356,7 +363,7 @@ impl Columns {
             is_leftover: batch.is_leftover,
             epoch,
             values,
-            extents: extents(&lengths, batch.rows()),
+            extents,
             lengths,
             value_weights,
             weighted,
@@ -449,7 +456,7 @@ impl ColumnArrays {
         missing_numbers: Py<PyAny>,
         passthrough: Vec<Option<Py<PyBytes>>>,
     ) -> Self {
-        let extents = extents(&to_vec(&lengths.readonly()), size);
+        let extents = to_vec(&lengths.readonly()).chunks(size.max(1)).map(extent).collect();
         Self {
             size,
             is_leftover: false,

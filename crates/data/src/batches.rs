@@ -71,6 +71,12 @@ impl Batches {
         Self { pool: (pool.threads() > 1).then_some(pool), ..self }
     }
 
+    /// Makes room for the first batch, which would be copied several times as it grows.
+    pub(crate) fn expecting(mut self, rows: usize) -> Self {
+        self.building.reserve(self.encoder.schema(), rows.min(self.batch_size));
+        self
+    }
+
     pub(crate) fn watched_by(self, watcher: Option<InputWatcher>) -> Self {
         Self { watcher, ..self }
     }

@@ -270,6 +270,9 @@ impl<'a> Rows<'a> {
             }
         }
         missing.extend(out[start..].iter().map(|input| input.is_nan()));
+        if !missing[start..].contains(&true) {
+            return Ok(());
+        }
         for row in out[start..].chunks_mut(width.max(1)) {
             for (input, number) in row.iter_mut().zip(self.encoder.schema.numbers()) {
                 *input = if input.is_nan() { number.default } else { *input };

@@ -35,6 +35,7 @@ impl ShuffleBuffer {
         };
         let file = splits.first().map(|split| split.file.clone()).unwrap_or_default();
         let dataset = reader.dataset.planned(splits).unwrap_or_else(|| reader.dataset.clone());
+        let rows: u64 = splits.iter().filter_map(|split| split.rows).sum();
         let wanted = Arc::new(());
         let interest = Arc::downgrade(&wanted);
         let splits = prefetching(reader.dataset.clone(), splits.clone())
@@ -43,6 +44,7 @@ impl ShuffleBuffer {
         let has_lists = encoder.has_lists();
         let block_rows = reader.layout.block_rows();
         let blocks = Batches::new(dataset, encoder, splits, block_rows)
+            .expecting(rows as usize)
             .in_pool(&DECODING)
             .watched_by(reader.watcher.clone())
             .with_whole_lists();

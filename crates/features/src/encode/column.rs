@@ -283,7 +283,13 @@ impl<'a> Column<'a> {
                 Ok(self.rules.text(text, &mut scratch.text)?.map(|text| salt.key(text)))
             }),
             (Values::Signed(values), Some(salt)) if self.rules.missing.numbers.is_empty() => {
-                let keys = salt.integer_keys(values);
+                if self.nulls.is_none_or(|nulls| nulls.null_count() == 0) {
+                    salt.put_integer_keys(values, &mut out.keys);
+                    out.end_single_rows();
+                    return Ok(());
+                }
+                let mut keys = Vec::new();
+                salt.put_integer_keys(values, &mut keys);
                 self.fill(out, |i| Ok(Some(keys[i])))
             }
             _ => self.fill(out, |i| self.key(i, salt, &mut scratch)),

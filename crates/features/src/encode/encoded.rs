@@ -105,6 +105,22 @@ impl Keys {
         );
     }
 
+    /// Ends one row for each key since the last row.
+    pub(crate) fn end_single_rows(&mut self) {
+        let end =
+            u32::try_from(self.keys.len()).expect("the number of keys in a batch fits in u32");
+        let start = self.offsets.last().copied().unwrap_or_default();
+        self.offsets.extend((start..end).map(|at| at + 1));
+    }
+
+    /// Returns true if every row has exactly one key.
+    #[must_use]
+    pub fn has_one_key_per_row(&self) -> bool {
+        // Without an early exit, the loop vectorizes.
+        let differences = (0..).zip(&self.offsets).map(|(row, offset): (u32, _)| row ^ offset);
+        self.keys.len() + 1 == self.offsets.len() && differences.fold(0, |any, one| any | one) == 0
+    }
+
     pub(crate) fn extend(&mut self, source: &Keys, rows: Range<usize>) {
         let before = self.keys.len();
         let first = source.offsets[rows.start];
@@ -119,10 +135,12 @@ impl Keys {
         self.offsets.extend(ends.iter().map(|end| end - first + before as u32));
     }
 
-    fn reorder(&mut self, order: &[usize]) {
-        let has_one_key_per_row = self.offsets.iter().copied().eq(0..self.offsets.len() as u32);
-        if has_one_key_per_row {
-            reorder(&mut self.keys, order);
+    fn reorder(&mut self, order: &[usize], scratch: &mut Vec<u64>) {
+        if self.has_one_key_per_row() {
+            // The copy brings the keys into the cache, for both the reads and the writes.
+            self.keys.clone_into(scratch);
+            self.keys.clear();
+            self.keys.extend(order.iter().map(|&row| scratch[row]));
             reorder(&mut self.weights, order);
             return;
         }
@@ -296,6 +314,18 @@ impl Encoded {
         Self { features: self.features.iter().map(keys).collect(), ..Self::default() }
     }
 
+    /// Makes room for `rows` further rows of `schema`, with one key for each feature.
+    pub fn reserve(&mut self, schema: &Schema, rows: usize) {
+        for feature in &mut self.features {
+            feature.offsets.reserve(rows);
+            feature.keys.reserve(rows);
+        }
+        self.numbers.reserve(rows * schema.numbers().len());
+        self.missing_numbers.reserve(rows * schema.numbers().len());
+        self.labels.reserve(rows * schema.labels().len());
+        self.origins.reserve(rows);
+    }
+
     /// Appends some rows of a batch that has the same schema.
     pub fn extend(&mut self, source: &Encoded, rows: Range<usize>) {
         if rows.is_empty() {
@@ -341,11 +371,14 @@ impl Encoded {
     /// Moves row `order[i]` to row `i`. It copies one column at a time, which fits in the CPU's
     /// cache and needs little extra memory.
     pub fn reorder(&mut self, order: &[usize]) {
+        let mut scratch = Vec::new();
         for feature in &mut self.features {
-            feature.reorder(order);
+            feature.reorder(order, &mut scratch);
         }
         reorder(&mut self.numbers, order);
-        reorder(&mut self.missing_numbers, order);
+        if self.missing_numbers.contains(&true) {
+            reorder(&mut self.missing_numbers, order);
+        }
         reorder(&mut self.passthrough, order);
         reorder(&mut self.times, order);
         reorder(&mut self.parallel_floats, order);

@@ -5,13 +5,33 @@
 //! in CSV produce the same key. Keys identify the rows of trained models and must never change
 //! between versions.
 
-use downpour_core::hash::{FNV_OFFSET, fnv1a, mix64};
-use downpour_core::simd::instruction_set::InstructionSet;
+use downpour_core::hash::{FNV_OFFSET, FNV_PRIME, fnv1a, mix64};
 
 use crate::encode::rules::PLAIN;
 
 /// The number of integers that are hashed side by side.
-const LANES: usize = 64;
+const LANES: usize = 8;
+/// The most decimal digits of an integer, rounded up to whole groups.
+const DIGITS_MAX: usize = 20;
+/// The multiplier that undoes a multiplication by [`FNV_PRIME`].
+const FNV_INVERSE: u64 = 0xCE96_5057_AFF6_957B;
+const _: () = assert!(FNV_PRIME.wrapping_mul(FNV_INVERSE) == 1);
+
+/// The four digits of each number below 10,000.
+static DIGIT_GROUPS: [[u8; 4]; 10_000] = {
+    let mut groups = [[b'0'; 4]; 10_000];
+    let mut at = 0;
+    while at < groups.len() {
+        let digits = [at / 1000, at / 100 % 10, at / 10 % 10, at % 10];
+        let mut place = 0;
+        while place < 4 {
+            groups[at][place] += digits[place] as u8;
+            place += 1;
+        }
+        at += 1;
+    }
+    groups
+};
 
 /// A per-field hash salt. The same value hashes to unrelated keys under different salts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,53 +61,31 @@ impl Salt {
         mix64(fnv1a(self.basis, value))
     }
 
-    /// Returns the key of each integer's decimal digits.
-    pub(crate) fn integer_keys(&self, values: &[i64]) -> Vec<u64> {
-        let mut keys = Vec::with_capacity(values.len());
+    /// Appends the key of each integer's decimal digits.
+    pub(crate) fn put_integer_keys(&self, values: &[i64], keys: &mut Vec<u64>) {
         let mut digits = itoa::Buffer::new();
-        for group in values.chunks(LANES) {
-            let bits = group.iter().fold(0, |bits, value| bits | value);
-            match (group.first_chunk(), u32::try_from(bits)) {
-                (Some(group), Ok(bound)) => keys.extend(InstructionSet::best().run(
-                    #[inline(always)]
-                    || self.small_keys(group, bound),
-                )),
-                _ => keys
-                    .extend(group.iter().map(|&value| self.key(digits.format(value).as_bytes()))),
+        let mut key = |&value: &i64| self.key(digits.format(value).as_bytes());
+        let (groups, rest) = values.as_chunks::<LANES>();
+        keys.reserve(values.len());
+        if !groups.is_empty() {
+            let bases = self.padded_bases();
+            for group in groups {
+                match u64::try_from(group.iter().fold(0, |bits, value| bits | value)) {
+                    Ok(bound) => keys.extend(padded_keys(group, digit_count(bound), &bases)),
+                    Err(_) => keys.extend(group.iter().map(&mut key)),
+                }
             }
         }
-        keys
+        keys.extend(rest.iter().map(key));
     }
 
-    /// Hashes integers from 0 to `bound` digit by digit, in loops that vectorize. One at a time,
-    /// each digit would wait for the previous one's product, and each length would be mispredicted.
-    #[inline(always)]
-    fn small_keys(&self, values: &[i64; LANES], bound: u32) -> [u64; LANES] {
-        // Row `n` has the values without their last `n` digits.
-        let mut prefixes = [[0u32; LANES]; 11];
-        let length = bound.checked_ilog10().unwrap_or(0) as usize + 1;
-        for (prefix, &value) in prefixes[0].iter_mut().zip(values) {
-            *prefix = value as u32;
-        }
-        for place in 1..length {
-            let longer = prefixes[place - 1];
-            for (prefix, longer) in prefixes[place].iter_mut().zip(&longer) {
-                *prefix = longer / 10;
-            }
-        }
-        let mut hashes = [self.basis; LANES];
-        for place in (0..length).rev() {
-            for (lane, hash) in hashes.iter_mut().enumerate() {
-                let prefix = prefixes[place][lane];
-                let digit = (prefix - 10 * prefixes[place + 1][lane]) as u8;
-                let is_leading_zero = (prefix == 0) & (place > 0);
-                *hash = if is_leading_zero { self.basis } else { fnv1a(*hash, &[b'0' + digit]) };
-            }
-        }
-        for hash in &mut hashes {
-            *hash = mix64(*hash);
-        }
-        hashes
+    /// Returns for each number of leading zeros the state from which they lead to the basis.
+    fn padded_bases(&self) -> [u64; DIGITS_MAX] {
+        let mut basis = self.basis;
+        std::array::from_fn(|_| {
+            let earlier = basis.wrapping_mul(FNV_INVERSE) ^ u64::from(b'0');
+            std::mem::replace(&mut basis, earlier)
+        })
     }
 
     /// Returns the key that a text column gives `text`, or `None` if it is empty or NaN. Unlike
@@ -113,6 +111,34 @@ impl Salt {
     }
 }
 
+#[inline(always)]
+fn digit_count(value: u64) -> usize {
+    value.checked_ilog10().unwrap_or(0) as usize + 1
+}
+
+/// Hashes integers that are not negative, each padded with zeros to `length` digits. One at a time,
+/// each digit would wait for the previous one's product, and each length would be mispredicted.
+/// Vectors are slower, because few CPUs multiply 64-bit lanes.
+#[inline(always)]
+fn padded_keys(values: &[i64; LANES], length: usize, bases: &[u64; DIGITS_MAX]) -> [u64; LANES] {
+    let mut texts = [[0; DIGITS_MAX]; LANES];
+    let mut hashes = [0; LANES];
+    for lane in 0..LANES {
+        let mut rest = values[lane].cast_unsigned();
+        hashes[lane] = bases[length - digit_count(rest)];
+        for group in texts[lane].as_chunks_mut().0.iter_mut().rev().take(length.div_ceil(4)) {
+            *group = DIGIT_GROUPS[(rest % 10_000) as usize];
+            rest /= 10_000;
+        }
+    }
+    for place in DIGITS_MAX - length..DIGITS_MAX {
+        for (hash, text) in hashes.iter_mut().zip(&texts) {
+            *hash = fnv1a(*hash, &[text[place]]);
+        }
+    }
+    hashes.map(mix64)
+}
+
 #[inline]
 pub(crate) fn fold(hash: u64, value: &[u8]) -> u64 {
     mix64(hash ^ mix64(fnv1a(FNV_OFFSET, value)))
@@ -126,10 +152,12 @@ mod tests {
     fn integers_hash_like_their_digits() {
         let salt = Salt::new("t");
         let mut values = Vec::from_iter((0..8192).map(|at| (mix64(at) >> (63 - at / 128)) as i64));
-        for (at, power) in (0..10).map(|exponent| 10_i64.pow(exponent)).enumerate() {
+        for (at, power) in (0..19).map(|exponent| 10_i64.pow(exponent)).enumerate() {
             values[4000 + 3 * at..][..3].copy_from_slice(&[power - 1, power, u32::MAX.into()]);
         }
         let expected = values[3..].iter().map(|value| salt.key(value.to_string().as_bytes()));
-        assert_eq!(salt.integer_keys(&values[3..]), Vec::from_iter(expected));
+        let mut keys = Vec::new();
+        salt.put_integer_keys(&values[3..], &mut keys);
+        assert_eq!(keys, Vec::from_iter(expected));
     }
 }
