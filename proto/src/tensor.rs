@@ -38,12 +38,14 @@ impl<'a> Keys<'a> {
     }
 
     /// Wraps keys that were already validated, such as those of a log record.
+    #[inline]
     #[must_use]
     pub fn trusted(bytes: &'a [u8]) -> Self {
         Keys(bytes)
     }
 
     /// Returns the number of keys.
+    #[inline]
     #[must_use]
     pub fn len(self) -> usize {
         self.0.len() / KEY_BYTES
@@ -79,6 +81,7 @@ impl<'a> Keys<'a> {
     }
 
     /// Returns the wire encoding.
+    #[inline]
     #[must_use]
     pub fn as_bytes(self) -> &'a [u8] {
         self.0
@@ -102,6 +105,7 @@ pub enum RowSelection<'a> {
 
 impl<'a> RowSelection<'a> {
     /// Returns the number of selected rows.
+    #[inline]
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
@@ -111,6 +115,7 @@ impl<'a> RowSelection<'a> {
     }
 
     /// Returns true if no rows are selected.
+    #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -120,6 +125,7 @@ impl<'a> RowSelection<'a> {
     ///
     /// # Panics
     /// Panics if `part` is out of bounds.
+    #[inline]
     #[must_use]
     pub fn part(&self, part: Range<usize>) -> RowSelection<'a> {
         match self {
@@ -133,6 +139,7 @@ impl<'a> RowSelection<'a> {
 }
 
 /// Appends keys to an outgoing buffer.
+#[inline]
 pub fn put_keys(out: &mut BytesMut, keys: &[u64]) {
     if cfg!(target_endian = "little") {
         out.extend_from_slice(bytemuck::cast_slice(keys));
@@ -145,6 +152,7 @@ pub fn put_keys(out: &mut BytesMut, keys: &[u64]) {
 ///
 /// # Panics
 /// Panics if a position is out of bounds.
+#[inline]
 pub fn put_keys_at(out: &mut BytesMut, keys: &[u64], selection: &RowSelection<'_>) {
     match selection {
         RowSelection::Range(range) => put_keys(out, &keys[range.clone()]),
@@ -186,6 +194,7 @@ pub fn put_encoded(out: &mut BytesMut, encoding: Encoding, floats: &[u8], dim: u
 }
 
 /// Appends rows or a block of `dim` floats to an outgoing buffer.
+#[inline]
 pub fn put_values(out: &mut BytesMut, encoding: Encoding, values: &[f32], dim: usize) {
     if encoding.is_compressed() {
         put_encoded(out, encoding, bytemuck::cast_slice(values), dim);
@@ -196,6 +205,7 @@ pub fn put_values(out: &mut BytesMut, encoding: Encoding, values: &[f32], dim: u
 
 /// Fills `out` with rows or a block of `dim` floats from the start of `bytes`. Returns the number
 /// of bytes read, or `None` if there are too few.
+#[inline]
 #[must_use]
 pub fn get_values(bytes: &[u8], encoding: Encoding, dim: usize, out: &mut [f32]) -> Option<usize> {
     if encoding.is_compressed() {

@@ -1,16 +1,19 @@
-//! Conversions between one-dimensional NumPy arrays and vectors.
+//! Conversions between NumPy arrays and vectors.
 
 use std::borrow::Cow;
 
 use bytemuck::Pod;
-use downpour_engine::batch::{Shared, to_signed, to_unsigned};
-use numpy::ndarray::ArrayView1;
-use numpy::{Element, PyArray1, PyReadonlyArray1};
+use downpour_engine::batch::{Buffer, Shared, to_signed, to_unsigned};
+use numpy::ndarray::{ArrayView1, ArrayViewMut2};
+use numpy::{Element, PyArray1, PyArray2, PyReadonlyArray1, PyReadonlyArray2};
 use pyo3::prelude::*;
 
 pub(crate) type FloatsIn<'py> = PyReadonlyArray1<'py, f32>;
 pub(crate) type KeysIn<'py> = PyReadonlyArray1<'py, i64>;
 pub(crate) type Array<'py, T> = Bound<'py, PyArray1<T>>;
+
+pub(crate) type MatrixIn<'py> = PyReadonlyArray2<'py, f32>;
+pub(crate) type Matrix<'py> = Bound<'py, PyArray2<f32>>;
 
 /// Copies an array, so that Python may change it while the engine works on the copy.
 pub(crate) fn to_vec<T: Element + Copy>(array: &PyReadonlyArray1<'_, T>) -> Vec<T> {
@@ -51,6 +54,24 @@ pub(crate) fn view<'py, T: Pod + Send + Sync, U: Element + Pod>(
     let values = ArrayView1::from(bytemuck::cast_slice::<T, U>(values));
     // SAFETY: shared memory never moves, and `owner` holds it for as long as the array exists.
     Ok(unsafe { PyArray1::borrow_from_array(&values, owner.into_any()) })
+}
+
+/// Moves a buffer into a matrix of this shape, which Python may write to.
+#[allow(unsafe_code)]
+pub(crate) fn matrix(
+    py: Python<'_>,
+    mut values: Buffer,
+    shape: (usize, usize),
+) -> PyResult<Matrix<'_>> {
+    assert_eq!(values.len(), shape.0 * shape.1, "the buffer must have the shape's size");
+    let first = values.as_mut_ptr();
+    let owner = Bound::new(py, Memory { _values: Box::new(values) })?;
+    // SAFETY: a buffer's memory never moves, and `owner` holds it, unused, for as long as the array
+    // exists.
+    Ok(unsafe {
+        let values = ArrayViewMut2::from_shape_ptr(shape, first);
+        PyArray2::borrow_from_array(&values, owner.into_any())
+    })
 }
 
 /// An array whose memory the engine reads without the GIL.

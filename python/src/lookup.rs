@@ -48,7 +48,7 @@ impl StepRows {
         py: Python<'py>,
     ) -> PyResult<(Array<'py, i64>, Array<'py, f32>, Array<'py, i32>)> {
         let BatchRows { keys, values, .. } = &self.0;
-        Ok((view(py, &keys.keys)?, view(py, values)?, view(py, &keys.positions)?))
+        Ok((view(py, keys.keys.all())?, view(py, values)?, view(py, &keys.positions)?))
     }
 
     /// Returns the number of rows of each table and where they are, if the request has exactly the

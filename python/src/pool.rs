@@ -2,18 +2,18 @@
 //! first, which takes several times as long.
 
 use downpour_engine::batch::{
-    Gather, JaggedIndices, Spacing, are_within, scatter_rows, select_rows,
+    Buffer, Gather, JaggedIndices, Spacing, are_within, scatter_rows, select_rows,
 };
-use numpy::{PyReadonlyArray2, PyReadwriteArray1, PyUntypedArrayMethods as _};
+use numpy::{PyReadonlyArray2, PyUntypedArrayMethods as _};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
-use crate::arrays::{FloatsIn, KeysIn, to_vec};
+use crate::arrays::{FloatsIn, KeysIn, Matrix, MatrixIn, matrix, to_vec};
 
 /// The samples whose positions are transposed together: a cache line of each feature.
 const TRANSPOSED_SAMPLES: usize = 16;
 
-/// A linear map from a `[rows, dim]` matrix to a `[bags, dim]` matrix. Both are passed flat.
+/// A linear map from a `[rows, dim]` matrix to a `[bags, dim]` matrix.
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct Pooling {
     map: Map,
@@ -89,42 +89,44 @@ impl Pooling {
         Ok(Self { map: Map::Sum(Gather { bags, width: None }), rows, dim })
     }
 
-    #[getter]
-    fn rows(&self) -> usize {
-        self.rows
+    /// Returns the sums.
+    fn forward<'py>(&self, rows: MatrixIn<'py>) -> PyResult<Matrix<'py>> {
+        let dim = self.dim;
+        let values = rows.as_slice()?;
+        require(values.len() == self.rows * dim)?;
+        let mut sums = Buffer::take(self.bags() * dim);
+        match &self.map {
+            Map::Selection(positions) => select_rows(values, dim, positions, &mut sums),
+            Map::Sum(gather) => {
+                sums.fill(0.0);
+                gather.gather_into(values, dim, &(0..dim), &mut sums, Spacing::PerBag(dim));
+            }
+        }
+        matrix(rows.py(), sums, (self.bags(), dim))
     }
 
-    #[getter]
+    /// Returns the gradient of the rows, from that of the `sums`.
+    fn backward<'py>(&self, sums: MatrixIn<'py>) -> PyResult<Matrix<'py>> {
+        let dim = self.dim;
+        let values = sums.as_slice()?;
+        require(values.len() == self.bags() * dim)?;
+        let mut rows = Buffer::take(self.rows * dim);
+        match &self.map {
+            Map::Selection(positions) => scatter_rows(values, dim, positions, &mut rows),
+            Map::Sum(gather) => {
+                rows.fill(0.0);
+                gather.scatter(dim, &(0..dim), values, Spacing::PerBag(dim), &mut rows);
+            }
+        }
+        matrix(sums.py(), rows, (self.rows, dim))
+    }
+}
+
+impl Pooling {
     fn bags(&self) -> usize {
         match &self.map {
             Map::Selection(positions) => positions.len(),
             Map::Sum(gather) => gather.bags.len(),
         }
-    }
-
-    /// Overwrites `sums`.
-    fn forward(&self, rows: FloatsIn<'_>, mut sums: PyReadwriteArray1<'_, f32>) -> PyResult<()> {
-        let (rows, sums, dim) = (rows.as_slice()?, sums.as_slice_mut()?, self.dim);
-        require(rows.len() == self.rows * dim && sums.len() == self.bags() * dim)?;
-        match &self.map {
-            Map::Selection(positions) => select_rows(rows, dim, positions, sums),
-            Map::Sum(gather) => {
-                sums.fill(0.0);
-                gather.gather_into(rows, dim, &(0..dim), sums, Spacing::PerBag(dim));
-            }
-        }
-        Ok(())
-    }
-
-    /// Overwrites `rows` with their gradient, from that of the `sums`.
-    fn backward(&self, sums: FloatsIn<'_>, mut rows: PyReadwriteArray1<'_, f32>) -> PyResult<()> {
-        let (sums, rows, dim) = (sums.as_slice()?, rows.as_slice_mut()?, self.dim);
-        require(rows.len() == self.rows * dim && sums.len() == self.bags() * dim)?;
-        rows.fill(0.0);
-        match &self.map {
-            Map::Selection(positions) => scatter_rows(sums, dim, positions, rows),
-            Map::Sum(gather) => gather.scatter(dim, &(0..dim), sums, Spacing::PerBag(dim), rows),
-        }
-        Ok(())
     }
 }

@@ -90,12 +90,13 @@ pub use downpour_proto::v1::RowStatus;
 pub use downpour_proto::v1::SessionKind;
 pub use error::{Error, RejectionKind, Retry};
 pub use layout::dense::DenseCache;
-pub use layout::partition::Arrangement;
+pub use layout::partition::{ArrangedKeys, ArrangedTable, Arrangement};
+pub use layout::shared::{Shared, SharedFloats};
 pub use pull::state::{OptimizerState, StatePiece, VariableState};
 pub use pull::{PullOptions, TableRows};
 pub use push::assignment::{Assignment, Content};
 pub use push::context::{PullPosition, PushSequences, StepRound};
-pub use push::floats::{Floats, Shared, SharedFloats};
+pub use push::floats::Floats;
 pub use push::{
     DenseTensor, MarkedShards, PushBatch, PushOutcome, PushTicket, RolledBack, RowGradients,
 };

@@ -27,6 +27,7 @@ use crate::control::state::JobState;
 use crate::control::watch::JobWatch;
 use crate::error::retry_reason;
 use crate::layout::dense::DenseCache;
+use crate::layout::partition::ArrangedKeys;
 use crate::push::context::PullPosition;
 use crate::transport::servers::Servers;
 use plan::{Message, Plan, Work};
@@ -56,6 +57,8 @@ pub struct PullOptions<'a> {
     pub progress: bool,
     /// Whether to count the row updates of all shards. The pull must ask for no values.
     pub row_updates: bool,
+    /// Keys that those of the tables may be slices of.
+    pub arranged: Option<&'a ArrangedKeys>,
     /// The optimizer state to read.
     pub state: Option<&'a mut OptimizerState>,
     /// The W3C `traceparent` under which the servers record their spans, unless it is empty.
@@ -116,7 +119,7 @@ impl Puller {
     ) -> Result<Option<PullPosition>, Error> {
         let mut changes = self.watched.subscribe();
         let mut ended = self.ended.subscribe();
-        let PullOptions { compresses, latest, progress, row_updates, .. } = *options;
+        let PullOptions { compresses, latest, progress, row_updates, arranged, .. } = *options;
         let traceparent = &options.traceparent;
         let mut optimizer_state = options.state.as_deref_mut();
         let job = self.watched.current();
@@ -136,6 +139,7 @@ impl Puller {
             tables,
             dense.as_deref(),
             compresses,
+            arranged,
             self.servers.message_bytes(),
         )?;
         if row_updates {
@@ -396,7 +400,7 @@ mod tests {
         let mut tables = [TableRows { variable: TABLE, keys: &keys, values: &mut values }];
         let state = puller.watched.current();
         let (plan, mut work) =
-            Plan::new(&state.view, &tables, None, false, MESSAGE_BYTES).expect("a plan");
+            Plan::new(&state.view, &tables, None, false, None, MESSAGE_BYTES).expect("a plan");
         let messages =
             Plan::messages(&mut work, MESSAGE_BYTES, Lanes::new(1, 1), |shard| state.route(shard));
         let mut left = 0;

@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::Error;
+use crate::layout::partition::ArrangedKeys;
 use assignment::Assignment;
 use context::{PullPosition, PushSequences, StepRound};
 use floats::Floats;
@@ -90,6 +91,8 @@ pub struct PushBatch<'a> {
     pub steps: &'a [TaskStep],
     /// Shards that record `steps` even if the push has nothing for them.
     pub marked_shards: MarkedShards<'a>,
+    /// Keys that those of `rows` may be slices of.
+    pub arranged: Option<&'a ArrangedKeys>,
     /// If set, receives the sequence numbers of the push.
     pub sequences: Option<PushSequences>,
     /// Whether the gradients of large, trained variables are compressed. Those of a round never

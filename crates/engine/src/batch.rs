@@ -14,7 +14,7 @@ mod prepare;
 mod select;
 
 pub use batch_keys::{BatchKeys, TableSpan};
-pub(crate) use buffer::{Buffer, BufferPool};
+pub use buffer::Buffer;
 pub use cache::{RowCache, Selection};
 pub use downpour_client::{Shared, SharedFloats};
 pub use downpour_features::pool::{Gather, JaggedIndices, PADDING_KEY, Spacing};

@@ -20,16 +20,12 @@ class _Sum(torch.autograd.Function):
     @staticmethod
     def forward(ctx: _Context, rows: Tensor, pooling: _native.Pooling) -> Tensor:
         ctx.pooling = pooling
-        sums = rows.new_empty(pooling.bags, rows.shape[1])
-        pooling.forward(rows.detach().contiguous().numpy().ravel(), sums.numpy().ravel())
-        return sums
+        return torch.from_numpy(pooling.forward(rows.detach().contiguous().numpy()))
 
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(ctx: _Context, gradient: Tensor) -> tuple[Tensor, None]:
-        rows = gradient.new_empty(ctx.pooling.rows, gradient.shape[1])
-        ctx.pooling.backward(gradient.detach().contiguous().numpy().ravel(), rows.numpy().ravel())
-        return rows, None
+        return torch.from_numpy(ctx.pooling.backward(gradient.detach().contiguous().numpy())), None
 
 
 def pool(

@@ -5,10 +5,10 @@ use std::ops::Range;
 use downpour_core::id::ShardId;
 use downpour_core::model::tensor_bytes::strictly_ascending;
 use downpour_core::routing::{all_on, shard_of, shards_of};
-use downpour_core::simd::instruction_set::InstructionSet;
 use downpour_proto::tensor::RowSelection;
 
 use crate::Error;
+use crate::layout::shared::Shared;
 
 /// The order of a table's keys that groups them by shard, ascending within each shard.
 ///
@@ -24,14 +24,10 @@ pub struct Arrangement {
     pub shards: u32,
 }
 
-/// Maximum number of high key bits that [`Arrangement::arrange`] radix-sorts by.
-const DIGIT_BITS_MAX: u32 = 11;
-/// Maximum number of keys per shard that may share a radix digit. Such keys are ordered by
-/// insertion sort.
-const SAME_DIGIT_MAX: u32 = 32;
-/// The number of keys per loop iteration. The compiler does not unroll loops that may panic, and
-/// loop overhead is a quarter of the time here.
-const UNROLLED: usize = 4;
+/// Maximum number of keys in a bucket of [`Arrangement::sort`] that an insertion sort may order.
+const SAME_BUCKET_MAX: u32 = 32;
+/// More buckets would not stay in the cache.
+const BUCKETS_MAX: usize = 1 << 16;
 /// The average number of keys per shard at which each shard's keys are checked in bulk.
 const MANY_KEYS: usize = 64;
 /// The step size of the search for the end of a shard's keys.
@@ -39,46 +35,44 @@ const STRIDE: usize = 16;
 
 impl Arrangement {
     /// Sorts `keys` into this order and removes duplicates.
-    ///
-    /// Uses two radix sort passes, by the highest bits and then by shard, which leaves few
-    /// uniformly distributed keys out of order. Skewed keys get a comparison sort instead of the
-    /// first pass.
     pub fn arrange(self, keys: &mut Vec<u64>) {
-        let count = InstructionSet::best().run(
-            #[inline(always)]
-            || self.sort(keys),
-        );
-        keys.truncate(count);
+        let (sorted, _) = self.sort(keys);
+        keys.clear();
+        keys.extend(sorted.into_iter().map(|(key, _)| key));
+        keys.dedup();
     }
 
-    /// Moves the arranged, unique keys to the front and returns their count.
-    #[inline(always)]
-    fn sort(self, keys: &mut [u64]) -> usize {
-        let digit_bits = keys.len().max(2).ilog2().min(DIGIT_BITS_MAX);
+    /// Returns `keys` in this order, each with its position, and the start of each shard's keys,
+    /// followed by the total.
+    ///
+    /// One counting sort by the shard and the highest bits leaves few uniformly distributed keys
+    /// out of order. Skewed keys get a comparison sort within their shards.
+    fn sort(self, keys: &[u64]) -> (Vec<(u64, u32)>, Vec<u32>) {
+        let shards = self.shards as usize;
+        let digit_bits = ((4 * keys.len()).min(BUCKETS_MAX) / shards).max(1).ilog2();
         let highest = keys.iter().fold(0, |all, key| all | key);
-        let shift = (u64::BITS - highest.leading_zeros()).saturating_sub(digit_bits);
-        let digit = |key: u64| (key >> shift) as usize;
-        let mut digits = vec![0u32; 1 << digit_bits];
-        count(keys, digit, &mut digits);
-        let same_max = SAME_DIGIT_MAX.saturating_mul(self.shards);
-        let mut sorted = vec![0; keys.len()];
-        if digits.iter().fold(0, |most, &count| count.max(most)) > same_max {
-            sorted.copy_from_slice(keys);
-            sorted.sort_unstable();
-        } else {
-            exclusive_prefix_sum(&mut digits);
-            scatter(keys, keys, digit, &mut sorted, &mut digits);
+        let zeros = highest.leading_zeros() % u64::BITS;
+        let mut buckets = shards_of(keys, self.salt, self.shards);
+        let mut next = vec![0u32; shards << digit_bits];
+        for (bucket, key) in buckets.iter_mut().zip(keys) {
+            let digit = key << zeros >> u32::BITS >> (u32::BITS - digit_bits);
+            *bucket = *bucket << digit_bits | digit as u32;
+            next[*bucket as usize] += 1;
         }
-        let mut starts = vec![0u32; self.shards as usize + 1];
-        let shard_ids = shards_of(&sorted, self.salt, self.shards);
-        count(&shard_ids, |shard_id| shard_id as usize, &mut starts);
-        exclusive_prefix_sum(&mut starts);
-        scatter(&sorted, &shard_ids, |shard_id| shard_id as usize, keys, &mut starts.clone());
-        let mut end = 0;
-        for shard in starts.windows(2) {
-            end = insertion_sort(keys, shard[0] as usize..shard[1] as usize, end);
+        let is_skewed = next.iter().fold(0, |most, &count| count.max(most)) > SAME_BUCKET_MAX;
+        exclusive_prefix_sum(&mut next);
+        let starts = next.iter().copied().step_by(1 << digit_bits).chain([keys.len() as u32]);
+        let starts = Vec::from_iter(starts);
+        let mut sorted = vec![(0, 0); keys.len()];
+        for ((&key, &bucket), position) in keys.iter().zip(&buckets).zip(0..) {
+            let next = &mut next[bucket as usize];
+            sorted[std::mem::replace(next, *next + 1) as usize] = (key, position);
         }
-        end
+        for ends in starts.windows(2) {
+            let own = &mut sorted[ends[0] as usize..ends[1] as usize];
+            if is_skewed { own.sort_unstable_by_key(|&(key, _)| key) } else { insertion_sort(own) }
+        }
+        (sorted, starts)
     }
 
     fn shard_index(self, key: u64) -> u32 {
@@ -138,66 +132,87 @@ fn exclusive_prefix_sum(counts: &mut [u32]) {
     }
 }
 
-/// Adds the number of items in each class to `counts`.
-#[inline(always)]
-fn count<T: Copy>(items: &[T], class: impl Fn(T) -> usize, counts: &mut [u32]) {
-    let mut count = |items: &[T]| items.iter().for_each(|&item| counts[class(item)] += 1);
-    let (groups, rest) = items.as_chunks::<UNROLLED>();
-    for group in groups {
-        count(group);
-    }
-    count(rest);
-}
-
-/// Performs the scatter step of a stable counting sort: copies each key to the next free position
-/// of its class.
-#[inline(always)]
-fn scatter<T: Copy>(
-    keys: &[u64],
-    items: &[T],
-    class: impl Fn(T) -> usize,
-    to: &mut [u64],
-    starts: &mut [u32],
-) {
-    let mut scatter = |key: u64, item: T| {
-        let next = &mut starts[class(item)];
-        to[std::mem::replace(next, *next + 1) as usize] = key;
-    };
-    let keys = keys.as_chunks::<UNROLLED>();
-    let items = items.as_chunks::<UNROLLED>();
-    for (keys, items) in keys.0.iter().zip(items.0) {
-        for at in 0..UNROLLED {
-            scatter(keys[at], items[at]);
+/// Sorts keys that are nearly sorted.
+#[inline]
+fn insertion_sort(keys: &mut [(u64, u32)]) {
+    for unsorted in 1..keys.len() {
+        let mut at = unsorted;
+        while at > 0 && keys[at - 1].0 > keys[at].0 {
+            keys.swap(at - 1, at);
+            at -= 1;
         }
-    }
-    for (&key, &item) in keys.1.iter().zip(items.1) {
-        scatter(key, item);
     }
 }
 
-/// Insertion-sorts and deduplicates the nearly sorted keys of a shard, moving them down to index
-/// `first`. Returns the end index.
-fn insertion_sort(keys: &mut [u64], mut shard: Range<usize>, first: usize) -> usize {
-    let Some(mut last) = shard.next().map(|at| keys[at]) else { return first };
-    keys[first] = last;
-    let mut end = first + 1;
-    for at in shard {
-        let key = keys[at];
-        if key >= last {
-            // Write unconditionally, because a branch on duplicates would be unpredictable.
-            keys[end] = key;
-            end += usize::from(key > last);
-            last = key;
-            continue;
-        }
-        let position = end - keys[first..end].iter().rev().take_while(|&&one| one >= key).count();
-        if keys[position] != key {
-            keys.copy_within(position..end, position + 1);
-            keys[position] = key;
-            end += 1;
-        }
+/// The distinct keys of one table in their [`Arrangement`], on their way into [`ArrangedKeys`].
+#[derive(Debug)]
+pub struct ArrangedTable {
+    arrangement: Arrangement,
+    sorted: Vec<(u64, u32)>,
+    starts: Vec<u32>,
+}
+
+impl ArrangedTable {
+    /// Arranges `keys`, which must be distinct. A server rejects a request that repeats one.
+    #[must_use]
+    pub fn new(arrangement: Arrangement, keys: &[u64]) -> Self {
+        let (sorted, starts) = arrangement.sort(keys);
+        Self { arrangement, sorted, starts }
     }
-    end
+
+    /// Iterates over the arranged keys, each with the position that it had.
+    pub fn keys(&self) -> impl ExactSizeIterator<Item = (u64, u32)> + '_ {
+        self.sorted.iter().copied()
+    }
+}
+
+/// The arranged keys of several tables in one array. A pull or a push that is given these, and has
+/// slices of that array for its keys, need not find their shards again.
+#[derive(Debug, Default)]
+pub struct ArrangedKeys {
+    keys: Shared<u64>,
+    /// For each table that has keys, the index of its first key, and the start of each shard.
+    tables: Vec<(usize, Arrangement, Vec<u32>)>,
+}
+
+impl ArrangedKeys {
+    /// Joins the keys of `tables`, in this order.
+    #[must_use]
+    pub fn new(tables: Vec<ArrangedTable>) -> Self {
+        let mut keys = Vec::with_capacity(tables.iter().map(|table| table.sorted.len()).sum());
+        let tables = tables.into_iter().filter(|table| !table.sorted.is_empty()).map(|table| {
+            let first = keys.len();
+            keys.extend(table.keys().map(|(key, _)| key));
+            (first, table.arrangement, table.starts)
+        });
+        let tables = tables.collect();
+        Self { keys: keys.into(), tables }
+    }
+
+    /// Returns the keys of all tables.
+    #[must_use]
+    pub fn all(&self) -> &Shared<u64> {
+        &self.keys
+    }
+
+    /// Returns true if the table whose keys are this `range` of all has `key`.
+    #[must_use]
+    pub fn contains(&self, range: Range<usize>, key: u64) -> bool {
+        let found = self.tables.binary_search_by_key(&range.start, |(first, ..)| *first);
+        found.ok().filter(|_| !range.is_empty()).is_some_and(|at| {
+            let (_, arrangement, starts) = &self.tables[at];
+            let shard = arrangement.shard_index(key) as usize;
+            self.keys[range][starts[shard] as usize..starts[shard + 1] as usize].contains(&key)
+        })
+    }
+
+    /// Returns the start of each shard, if `keys` are the very memory of one of these tables.
+    fn starts(&self, keys: &[u64], arrangement: Arrangement) -> Option<&[u32]> {
+        let first = keys.as_ptr().addr().checked_sub(self.keys.as_ptr().addr())? / size_of::<u64>();
+        let at = self.tables.binary_search_by_key(&first, |(first, ..)| *first).ok()?;
+        let (_, own, starts) = &self.tables[at];
+        (*own == arrangement && starts.last() == Some(&(keys.len() as u32))).then_some(starts)
+    }
 }
 
 /// The positions of each shard's keys, in ascending key order.
@@ -210,6 +225,18 @@ pub(crate) struct Partition {
 }
 
 impl Partition {
+    /// Like [`Partition::new`], but without a look at the keys if they are among the `known` ones.
+    pub(crate) fn among(
+        known: Option<&ArrangedKeys>,
+        keys: &[u64],
+        arrangement: Arrangement,
+    ) -> Result<Self, Error> {
+        match known.and_then(|known| known.starts(keys, arrangement)) {
+            Some(starts) => Ok(Partition { order: None, starts: starts.into() }),
+            None => Self::new(keys, arrangement),
+        }
+    }
+
     /// Partitions `keys` by shard.
     ///
     /// # Errors
@@ -224,37 +251,11 @@ impl Partition {
         if let Some(starts) = arrangement.starts(keys) {
             return Ok(Partition { order: None, starts });
         }
-        let shard_ids = shards_of(keys, arrangement.salt, arrangement.shards);
-        // Counts are offset by two, so that after summing, `starts[s + 1]` is the start of shard
-        // `s`.
-        let mut starts = vec![0u32; arrangement.shards as usize + 2];
-        for &shard_id in &shard_ids {
-            starts[shard_id as usize + 2] += 1;
+        let (sorted, starts) = arrangement.sort(keys);
+        if let Some(pair) = sorted.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+            return Err(Error::invalid("keys", format!("key {} appears twice", pair[0].0)));
         }
-        for shard in 2..starts.len() {
-            starts[shard] += starts[shard - 1];
-        }
-        let ascending = || keys.windows(2).all(|pair| pair[0] < pair[1]);
-        let order = if ascending() {
-            // A stable counting sort keeps each shard's keys in ascending order.
-            let mut order = vec![0; keys.len()];
-            let mut cursors = starts[1..].to_vec();
-            for (position, &shard_id) in (0u32..).zip(&shard_ids) {
-                let cursor = &mut cursors[shard_id as usize];
-                order[*cursor as usize] = position;
-                *cursor += 1;
-            }
-            order
-        } else {
-            let key = |at: u32| keys[at as usize];
-            let mut order: Vec<u32> = (0..keys.len() as u32).collect();
-            order.sort_unstable_by_key(|&at| (shard_ids[at as usize], key(at)));
-            if let Some(pair) = order.windows(2).find(|pair| key(pair[0]) == key(pair[1])) {
-                return Err(Error::invalid("keys", format!("key {} appears twice", key(pair[0]))));
-            }
-            order
-        };
-        starts.remove(0);
+        let order = sorted.into_iter().map(|(_, position)| position).collect();
         Ok(Partition { order: Some(order), starts })
     }
 
@@ -264,6 +265,7 @@ impl Partition {
     }
 
     /// Returns the positions of one shard's keys.
+    #[inline]
     pub(crate) fn on(&self, shard: ShardId) -> RowSelection<'_> {
         let at = shard.0 as usize;
         let range = self.starts[at] as usize..self.starts[at + 1] as usize;
@@ -355,6 +357,22 @@ mod tests {
                 });
                 assert_eq!(arrangement.starts(&keys).is_some(), in_order, "{wrong} at {at}");
             }
+        }
+    }
+
+    #[test]
+    fn only_the_whole_memory_of_an_arranged_table_is_known() {
+        let arrangement = Arrangement { salt: 5, shards: 3 };
+        let tables =
+            [&[9, 4, 7][..], &[], &[1, 2]].map(|keys| ArrangedTable::new(arrangement, keys));
+        let known = ArrangedKeys::new(tables.into());
+        let all = known.all();
+        for own in [&all[..3], &all[3..]] {
+            assert_eq!(known.starts(own, arrangement), arrangement.starts(own).as_deref());
+            assert_eq!(known.starts(own, Arrangement { shards: 4, ..arrangement }), None);
+            assert_eq!(known.starts(&own[1..], arrangement), None);
+            assert_eq!(known.starts(&own[..1], arrangement), None);
+            assert_eq!(known.starts(&Vec::from(own), arrangement), None);
         }
     }
 

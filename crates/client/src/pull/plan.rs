@@ -18,11 +18,11 @@ use super::state::{OptimizerState, StatePiece};
 use crate::Error;
 use crate::control::state::Route;
 use crate::layout::dense::DenseCache;
-use crate::layout::partition::Partition;
+use crate::layout::partition::{ArrangedKeys, Partition};
 use crate::push::encode::{TableLayout, check_floats, table};
 use crate::transport::servers::Lanes;
 
-/// A piece of one table or dense variable to read from one shard.
+/// A piece of one pack of tables or of one dense variable to read from one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Work {
     shard: ShardId,
@@ -32,8 +32,8 @@ pub(crate) struct Work {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
-    /// The range `start..end` of the shard's keys, for the plan's table at index `table`.
-    Rows { table: usize, start: usize, end: usize },
+    /// The range `start..end` of the keys that the plan's pack at index `pack` has on the shard.
+    Rows { pack: usize, start: usize, end: usize },
     /// Piece `at` of the cached tensor at index `tensor`.
     Dense { tensor: usize, at: usize },
     /// No values, but only what the shard has counted.
@@ -58,18 +58,18 @@ impl Work {
         work.iter().map(|item| item.reply_bytes).sum()
     }
 
-    /// Returns the index of the table and the range of the shard's keys, if the item reads rows.
+    /// Returns the index of the pack and the range of the shard's keys, if the item reads rows.
     fn rows(&self) -> Option<(usize, Range<usize>)> {
         match self.target {
-            Target::Rows { table, start, end } => Some((table, start..end)),
+            Target::Rows { pack, start, end } => Some((pack, start..end)),
             Target::Dense { .. } | Target::Counts => None,
         }
     }
 
-    /// Returns true if both items read the same variable from the same shard.
+    /// Returns true if both items read the same pack or variable from the same shard.
     fn same_variable(&self, other: &Work) -> bool {
         let variable = |work: &Work| match work.target {
-            Target::Rows { table, .. } => Some((false, table)),
+            Target::Rows { pack, .. } => Some((false, pack)),
             Target::Dense { tensor, .. } => Some((true, tensor)),
             Target::Counts => None,
         };
@@ -125,9 +125,17 @@ impl Part {
     }
 }
 
-/// The keys of a pull, partitioned by shard, with the tables of each pack next to each other.
+/// The keys of a pull, partitioned by shard.
 #[derive(Debug)]
 pub(crate) struct Plan {
+    packs: Vec<Pack>,
+}
+
+/// The tables of one dimension and encoding, by their IDs.
+#[derive(Debug)]
+struct Pack {
+    dim: usize,
+    encoding: Encoding,
     tables: Vec<Table>,
 }
 
@@ -136,25 +144,53 @@ struct Table {
     /// The table's index in the caller's list.
     index: usize,
     variable: VariableId,
-    dim: usize,
-    encoding: Encoding,
-    /// Maximum number of rows per message.
-    rows_max: usize,
     partition: Partition,
 }
 
-impl Table {
-    /// Returns what the tables of a pack have in common.
-    fn format(&self) -> (usize, bool) {
-        (self.dim, self.encoding.is_compressed())
+impl Pack {
+    /// Iterates over the tables that have any of the pack's `keys` on `shard`, each with the
+    /// positions of those in the caller's list.
+    #[inline]
+    fn lists(
+        &self,
+        shard: ShardId,
+        keys: Range<usize>,
+    ) -> impl Iterator<Item = (&Table, RowSelection<'_>)> {
+        let mut end = 0;
+        self.tables.iter().filter_map(move |table| {
+            let positions = table.partition.on(shard);
+            let start = end;
+            end += positions.len();
+            let own = keys.start.max(start)..keys.end.min(end);
+            (!own.is_empty()).then(|| (table, positions.part(own.start - start..own.end - start)))
+        })
     }
 
-    /// Returns the positions of some of a shard's keys, if the keys are arranged.
-    fn positions(&self, shard: ShardId, part: Range<usize>) -> Option<Range<usize>> {
-        match self.partition.on(shard).part(part) {
-            RowSelection::Range(positions) => Some(positions),
-            RowSelection::At(_) => None,
+    fn request_bytes(&self, keys: &Range<usize>) -> usize {
+        self.tables.len().min(keys.len()) * TABLE_BYTES + keys.len() * KEY_BYTES
+    }
+
+    /// Encodes the request for some keys on `shard`, with memory from the empty `out`.
+    fn request(
+        &self,
+        (shard, keys): (ShardId, Range<usize>),
+        tables: &[TableRows<'_>],
+        out: &mut BytesMut,
+    ) -> v1::PullRows {
+        let compressed = self.encoding.is_compressed();
+        let mut wire = v1::PullRows { compressed, ..Default::default() };
+        out.reserve(self.request_bytes(&keys));
+        let mut key_bytes = out.split_off(self.tables.len().min(keys.len()) * TABLE_BYTES);
+        for (table, positions) in self.lists(shard, keys) {
+            match key_bytes.len() / KEY_BYTES {
+                0 => wire.variable = table.variable.0,
+                start => put_table(out, table.variable, start),
+            }
+            put_keys_at(&mut key_bytes, tables[table.index].keys, &positions);
         }
+        wire.keys = key_bytes.split().freeze();
+        wire.more_tables = std::mem::replace(out, key_bytes).freeze();
+        wire
     }
 }
 
@@ -166,6 +202,7 @@ impl Plan {
         tables: &[TableRows<'_>],
         dense: Option<&DenseCache>,
         compresses: bool,
+        arranged: Option<&ArrangedKeys>,
         message_bytes: usize,
     ) -> Result<(Self, Vec<Work>), Error> {
         let mut order: Vec<usize> = (0..tables.len()).collect();
@@ -175,41 +212,29 @@ impl Plan {
             let problem = format!("table {} appears twice in one pull", variable(pair[0]));
             return Err(Error::invalid("variable", problem));
         }
-        let mut plan = Plan { tables: Vec::with_capacity(order.len()) };
+        let mut packs = BTreeMap::new();
         for index in order {
             let TableRows { variable, keys, values } = &tables[index];
             let TableLayout { dim, arrangement } = table(view, *variable)?;
             let encoding = Encoding::Weights.when(compresses && view.is_compressible(*variable));
             check_floats("values", values.len(), keys.len() * dim)?;
-            let partition = Partition::new(keys, arrangement)?;
-            let rows_max = (message_bytes / encoding.row_bytes(dim)).max(1);
-            plan.tables.push(Table {
-                index,
-                variable: *variable,
-                dim,
-                encoding,
-                rows_max,
-                partition,
-            });
+            let partition = Partition::among(arranged, keys, arrangement)?;
+            let pack = packs.entry((dim, encoding.is_compressed()));
+            let pack = pack.or_insert_with(|| Pack { dim, encoding, tables: Vec::new() });
+            pack.tables.push(Table { index, variable: *variable, partition });
         }
-        plan.tables.sort_by_key(Table::format);
-        let shards = view.spec.shards as usize;
-        let mut work =
-            Vec::with_capacity(tables.iter().map(|rows| rows.keys.len().min(shards)).sum());
+        let plan = Plan { packs: packs.into_values().collect() };
+        let mut work = Vec::with_capacity(plan.packs.len() * view.spec.shards as usize);
         // Generate the work in message order, so that sorting it later is cheap.
         for shard in (0..view.spec.shards).map(ShardId) {
-            for (at, table) in plan.tables.iter().enumerate() {
-                let mut start = 0;
-                let count = table.partition.on(shard).len();
-                while start < count {
-                    let end = (start + table.rows_max).min(count);
-                    let reply_bytes = (end - start) * table.encoding.row_bytes(table.dim);
-                    work.push(Work {
-                        shard,
-                        target: Target::Rows { table: at, start, end },
-                        reply_bytes,
-                    });
-                    start = end;
+            for (at, pack) in plan.packs.iter().enumerate() {
+                let count = pack.tables.iter().map(|table| table.partition.on(shard).len()).sum();
+                let row_bytes = pack.encoding.row_bytes(pack.dim);
+                let rows_max = (message_bytes / row_bytes).max(1);
+                for start in (0..count).step_by(rows_max) {
+                    let end = (start + rows_max).min(count);
+                    let target = Target::Rows { pack: at, start, end };
+                    work.push(Work { shard, target, reply_bytes: (end - start) * row_bytes });
                 }
             }
         }
@@ -256,51 +281,15 @@ impl Plan {
         full
     }
 
-    /// Splits the work of a part into its packs, and the rest, which reads dense variables.
-    fn packs<'a>(&'a self, part: &'a Part) -> (impl Iterator<Item = &'a [Work]>, &'a [Work]) {
+    /// Splits the work of a part into its packs with their keys, and the rest, which reads dense
+    /// variables.
+    fn packs<'a>(
+        &'a self,
+        part: &'a Part,
+    ) -> (impl Iterator<Item = (&'a Pack, Range<usize>)> + Clone, &'a [Work]) {
         let count = part.work.partition_point(|work| work.rows().is_some());
         let (rows, dense) = part.reads().split_at(count);
-        let format = move |work: &Work| work.rows().map(|(table, _)| self.tables[table].format());
-        (rows.chunk_by(move |one, next| format(one) == format(next)), dense)
-    }
-
-    /// Iterates over the tables of a pack, each with the positions of its keys in the caller's
-    /// list.
-    fn lists<'a>(
-        &'a self,
-        pack: &'a [Work],
-    ) -> impl Iterator<Item = (&'a Table, RowSelection<'a>)> {
-        pack.iter().filter_map(move |work| {
-            let (table, range) = work.rows()?;
-            let table = &self.tables[table];
-            Some((table, table.partition.on(work.shard).part(range)))
-        })
-    }
-
-    /// Encodes the request for a pack, with memory from the empty `out`.
-    fn pull_rows(
-        &self,
-        pack: &[Work],
-        tables: &[TableRows<'_>],
-        out: &mut BytesMut,
-    ) -> v1::PullRows {
-        let mut wire = v1::PullRows::default();
-        let mut start = 0;
-        for (at, (table, positions)) in self.lists(pack).enumerate() {
-            if at == 0 {
-                wire.variable = table.variable.0;
-                wire.compressed = table.encoding.is_compressed();
-            } else {
-                put_table(out, table.variable, start);
-            }
-            start += positions.len();
-        }
-        wire.more_tables = out.split().freeze();
-        for (table, positions) in self.lists(pack) {
-            put_keys_at(out, tables[table.index].keys, &positions);
-        }
-        wire.keys = out.split().freeze();
-        wire
+        (rows.iter().filter_map(Work::rows).map(|(pack, keys)| (&self.packs[pack], keys)), dense)
     }
 
     /// Builds the wire request for a message.
@@ -311,14 +300,16 @@ impl Plan {
         tables: &[TableRows<'_>],
         dense: Option<&DenseCache>,
     ) -> v1::PullRequest {
-        let lists = message.parts.iter().flat_map(|part| &part.work).filter_map(Work::rows);
-        let bytes = lists.map(|(_, range)| TABLE_BYTES + range.len() * KEY_BYTES).sum();
+        let packs = message.parts.iter().flat_map(|part| self.packs(part).0);
+        let bytes = packs.map(|(pack, keys)| pack.request_bytes(&keys)).sum();
         let mut out = BytesMut::with_capacity(bytes);
         let parts = message.parts.iter().map(|part| {
             let mut wire =
                 v1::PullPart { shard: part.shard.0, epoch: part.epoch.0, ..Default::default() };
             let (packs, dense_work) = self.packs(part);
-            wire.rows.extend(packs.map(|pack| self.pull_rows(pack, tables, &mut out)));
+            wire.rows.extend(
+                packs.map(|(pack, keys)| pack.request((part.shard, keys), tables, &mut out)),
+            );
             for work in dense_work {
                 if let (Target::Dense { tensor, at }, Some(dense)) = (work.target, dense) {
                     let tensor = &dense.tensors[tensor];
@@ -354,16 +345,16 @@ impl Plan {
         let mut marks = Vec::with_capacity(lengths.sum());
         for work in &part.work {
             match work.target {
-                Target::Rows { table, start, end } => {
-                    let table = &self.tables[table];
-                    let len = marks.len() + end - start;
-                    if let Some(state) = wanted.variables.get(&table.variable) {
-                        marks
-                            .extend(state.marks(
-                                table.positions(part.shard, start..end).unwrap_or_default(),
-                            ));
+                Target::Rows { pack, start, end } => {
+                    for (table, positions) in self.packs[pack].lists(part.shard, start..end) {
+                        let len = marks.len() + positions.len();
+                        if let Some(state) = wanted.variables.get(&table.variable)
+                            && let RowSelection::Range(positions) = positions
+                        {
+                            marks.extend(state.marks(positions));
+                        }
+                        marks.resize(len, 0);
                     }
-                    marks.resize(len, 0);
                 }
                 Target::Dense { tensor, .. } => marks.extend(dense.map(|dense| {
                     u8::from(wanted.wants_slots(dense.tensors[tensor].layout.variable))
@@ -383,35 +374,32 @@ impl Plan {
         dense: Option<&DenseCache>,
         wanted: &mut OptimizerState,
     ) -> Option<()> {
-        let reply =
-            pulled.state.as_ref().filter(|reply| reply.steps.len() == part.reads().len())?;
+        let reply = pulled.state.as_ref()?;
         let bytes = &mut &reply.floats[..];
-        for (work, &steps) in part.work.iter().zip(&reply.steps) {
-            let piece = |entries| StatePiece {
-                shard: part.shard,
-                entries,
-                sequence: reply.sequence,
-                steps,
-            };
-            match work.target {
-                Target::Rows { table, start, end } => {
-                    let table = &self.tables[table];
-                    let Some(state) = wanted.variables.get_mut(&table.variable) else { continue };
-                    state.receive(piece(table.positions(part.shard, start..end)?), bytes)?;
-                }
-                Target::Dense { tensor, at } => {
-                    let tensor = &dense?.tensors[tensor];
-                    let Some(state) = wanted.variables.get_mut(&tensor.layout.variable) else {
-                        continue;
-                    };
-                    for &block in tensor.blocks(&tensor.pieces[at]).1 {
-                        state.receive(piece(block as usize..block as usize + 1), bytes)?;
-                    }
-                }
-                Target::Counts => {}
+        let mut steps = reply.steps.iter().copied();
+        let piece = |entries, steps| StatePiece {
+            shard: part.shard,
+            entries,
+            sequence: reply.sequence,
+            steps,
+        };
+        let (packs, dense_work) = self.packs(part);
+        for (table, positions) in packs.flat_map(|(pack, keys)| pack.lists(part.shard, keys)) {
+            let steps = steps.next()?;
+            let Some(state) = wanted.variables.get_mut(&table.variable) else { continue };
+            let RowSelection::Range(positions) = positions else { return None };
+            state.receive(piece(positions, steps), bytes)?;
+        }
+        for work in dense_work {
+            let steps = steps.next()?;
+            let Target::Dense { tensor, at } = work.target else { continue };
+            let tensor = &dense?.tensors[tensor];
+            let Some(state) = wanted.variables.get_mut(&tensor.layout.variable) else { continue };
+            for &block in tensor.blocks(&tensor.pieces[at]).1 {
+                state.receive(piece(block as usize..block as usize + 1, steps), bytes)?;
             }
         }
-        bytes.is_empty().then_some(())
+        (bytes.is_empty() && steps.next().is_none()).then_some(())
     }
 
     /// Copies the values of one response part into the caller's buffers and the dense cache.
@@ -426,16 +414,15 @@ impl Plan {
         dense: Option<&mut DenseCache>,
     ) -> Result<(), String> {
         let (packs, dense_work) = self.packs(part);
-        let packs = Vec::from_iter(packs);
-        if (packs.len(), dense_work.len()) != (pulled.rows.len(), pulled.dense.len()) {
+        if (packs.clone().count(), dense_work.len()) != (pulled.rows.len(), pulled.dense.len()) {
             return Err("the number of packs or dense variables does not match the request".into());
         }
-        for (pack, bytes) in packs.into_iter().zip(&pulled.rows) {
+        for ((pack, keys), bytes) in packs.zip(&pulled.rows) {
             let mut read = 0;
-            for (table, positions) in self.lists(pack) {
+            for (table, positions) in pack.lists(part.shard, keys) {
                 let values = &mut *tables[table.index].values;
                 let rest = &bytes[read..];
-                read += get_rows("rows", rest, table.encoding, table.dim, &positions, values)
+                read += get_rows("rows", rest, pack.encoding, pack.dim, &positions, values)
                     .map_err(|error| error.to_string())?;
             }
             if bytes.len() != read {
@@ -547,7 +534,7 @@ mod tests {
                 TableRows { variable: VariableId(1), keys: &keys[0], values: first },
             ];
             let mut cache = cache(&job, MESSAGE_BYTES);
-            let (plan, mut work) = Plan::new(&job, &tables, Some(&cache), false, MESSAGE_BYTES).unwrap();
+            let (plan, mut work) = Plan::new(&job, &tables, Some(&cache), false, None, MESSAGE_BYTES).unwrap();
             let mut messages = Plan::messages(&mut work, MESSAGE_BYTES, Lanes::new(2, 1), route);
             prop_assert!(work.iter().all(|work| work.shard.0.is_multiple_of(3)), "shards without a primary are deferred");
             let anywhere = |_| Route { epoch: PrimaryEpoch(5), primary: Some(server(9, 9)) };
@@ -584,7 +571,7 @@ mod tests {
             TableRows { variable: VariableId(2), keys: &[7], values: second },
             TableRows { variable: VariableId(3), keys: &[6], values: third },
         ];
-        let (plan, mut work) = Plan::new(&job, &tables, None, false, MESSAGE_BYTES).unwrap();
+        let (plan, mut work) = Plan::new(&job, &tables, None, false, None, MESSAGE_BYTES).unwrap();
         let everywhere = |_| Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
         let message =
             Plan::messages(&mut work, MESSAGE_BYTES, Lanes::new(1, 1), everywhere).remove(0);
@@ -617,7 +604,7 @@ mod tests {
             let mut requested = Vec::new();
             for pull in 1u64..=2 {
                 let (plan, mut work) =
-                    Plan::new(&job, &[], Some(&cache), false, message_bytes).unwrap();
+                    Plan::new(&job, &[], Some(&cache), false, None, message_bytes).unwrap();
                 let messages =
                     Plan::messages(&mut work, message_bytes, Lanes::new(1, 1), everywhere);
                 for (message, lsn) in messages.iter().zip(10 * pull..) {
@@ -646,7 +633,7 @@ mod tests {
         let mut tables = [TableRows { variable: VariableId(1), keys: &[1], values: &mut values }];
         let mut cache = cache(&job, MESSAGE_BYTES);
         let (plan, mut work) =
-            Plan::new(&job, &tables, Some(&cache), false, MESSAGE_BYTES).unwrap();
+            Plan::new(&job, &tables, Some(&cache), false, None, MESSAGE_BYTES).unwrap();
         let everywhere = |_| Route { epoch: PrimaryEpoch(1), primary: Some(server(1, 1)) };
         let message =
             Plan::messages(&mut work, MESSAGE_BYTES, Lanes::new(2, 1), everywhere).remove(0);

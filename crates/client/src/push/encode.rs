@@ -138,7 +138,7 @@ impl<'a> Encoder<'a> {
         for &rows in tables {
             let TableLayout { dim, arrangement } = table(view, rows.variable)?;
             check_floats("gradients", rows.gradients.len(), rows.keys.len() * dim)?;
-            let partition = Partition::new(rows.keys, arrangement)?;
+            let partition = Partition::among(batch.arranged, rows.keys, arrangement)?;
             let summaries = batch.summaries.get(&rows.variable).copied();
             let summaries = summaries.filter(|_| may_be_stale(rows.variable));
             if let Some(summaries) = summaries {
@@ -365,9 +365,9 @@ pub(crate) fn check_floats(field: &'static str, has: usize, needs: usize) -> Res
 mod tests {
     use super::*;
     use crate::control::state::tests::view;
+    use crate::layout::shared::SharedFloats;
     use crate::push::RowGradients;
     use crate::push::context::StepRound;
-    use crate::push::floats::SharedFloats;
     use downpour_core::hash::salt;
     use downpour_core::model::init::Init;
     use downpour_core::model::optimizer::{OptimizerSpec, Sgd};

@@ -3,10 +3,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use downpour_client::ArrangedKeys;
 use downpour_features::{Encoded, Pooling};
 use downpour_threads::DECODING;
 
-use super::keys::{KEY_WORK_BYTES, unique_into};
+use super::keys::{KEY_WORK_BYTES, number, rank};
 use super::{Gather, JaggedIndices, PADDING_KEY, Rows, Shared, SharedFloats};
 use crate::spec::Layout;
 
@@ -17,7 +18,7 @@ use crate::spec::Layout;
 #[derive(Debug)]
 pub struct BatchKeys {
     /// The distinct keys of each table in turn.
-    pub keys: Shared<u64>,
+    pub keys: ArrangedKeys,
     /// For the IDs of each table in turn, feature by feature, the row in that table's matrix.
     pub positions: Shared<u32>,
     layout: Arc<Layout>,
@@ -69,9 +70,9 @@ impl BatchKeys {
             (table, lists, own)
         });
         let tables = DECODING.map(count * KEY_WORK_BYTES, tables, |(table, lists, own)| {
-            (table, unique_into(layout.tables[table].arrangement(), &lists, own), own)
+            (table, number(layout.tables[table].arrangement(), &lists, own), own)
         });
-        let mut keys = Vec::with_capacity(tables.iter().map(|(_, keys, _)| keys.len()).sum());
+        let mut arranged = Vec::with_capacity(tables.len());
         let mut spans = vec![TableSpan::default(); tables.len()];
         let (mut last, mut last_dim) = (TableSpan::default(), 0);
         for (table, own_keys, own_positions) in tables {
@@ -80,22 +81,27 @@ impl BatchKeys {
             let first_row = last.first_row + last.keys.len() as u32;
             let first_row = if dim == last_dim { first_row } else { 0 };
             last = TableSpan {
-                keys: after(&last.keys, own_keys.len()),
-                floats: after(&last.floats, own_keys.len() * dim),
+                keys: after(&last.keys, own_keys.keys().len()),
+                floats: after(&last.floats, own_keys.keys().len() * dim),
                 ids: after(&last.ids, own_positions.len()),
                 first_row,
             };
             last_dim = dim;
             spans[table] = last.clone();
-            keys.extend(own_keys);
-            own_positions.iter_mut().for_each(|position| *position += first_row);
+            rank(&own_keys, first_row, own_positions);
+            arranged.push(own_keys);
         }
-        Self { keys: keys.into(), positions: positions.into(), layout: layout.clone(), spans }
+        Self {
+            keys: ArrangedKeys::new(arranged),
+            positions: positions.into(),
+            layout: layout.clone(),
+            spans,
+        }
     }
 
     /// Returns the distinct keys of one of [`Layout::tables`].
     pub(crate) fn of_table(&self, table: usize) -> &[u64] {
-        &self.keys[self.spans[table].keys.clone()]
+        &self.keys.all()[self.spans[table].keys.clone()]
     }
 
     /// Returns the number of floats in all rows.
@@ -116,7 +122,7 @@ impl BatchKeys {
     pub(crate) fn rows(&self, values: &SharedFloats) -> Vec<Rows> {
         let rows = self.layout.tables.iter().zip(&self.spans).map(|(table, span)| Rows {
             table: table.clone(),
-            keys: self.keys.slice(span.keys.clone()),
+            keys: self.keys.all().slice(span.keys.clone()),
             values: values.slice(span.floats.clone()),
         });
         rows.collect()
@@ -150,9 +156,9 @@ impl BatchKeys {
         padding: Option<u64>,
     ) -> Option<&TableSpan> {
         let table = *self.layout.table_index.get(table)?;
-        let (span, keys) = (&self.spans[table], self.of_table(table));
-        let has_padding =
-            [Some(PADDING_KEY), padding].iter().flatten().any(|key| keys.contains(key));
+        let span = &self.spans[table];
+        let is_here = |&key: &u64| self.keys.contains(span.keys.clone(), key);
+        let has_padding = [Some(PADDING_KEY), padding].iter().flatten().any(is_here);
         if has_padding || ids.len() != span.ids.len() {
             return None;
         }

@@ -2,8 +2,8 @@
 
 use std::hint::{black_box, select_unpredictable};
 
-use downpour_client::Arrangement;
-use downpour_core::hash::mix64;
+use downpour_client::{ArrangedTable, Arrangement};
+use downpour_core::hash::MIX;
 
 /// The distinct keys of a batch, in the order that is cheapest to send.
 pub type UniqueKeys = Vec<u64>;
@@ -15,36 +15,39 @@ pub(crate) const KEY_WORK_BYTES: usize = 32;
 /// position of every key among them.
 pub fn unique(arrangement: Arrangement, lists: &[&[u64]]) -> (UniqueKeys, Vec<Vec<u32>>) {
     let mut positions = vec![0; lists.iter().map(|list| list.len()).sum()];
-    let keys = unique_into(arrangement, lists, &mut positions);
+    let table = number(arrangement, lists, &mut positions);
+    rank(&table, 0, &mut positions);
+    let keys = table.keys().map(|(key, _)| key).collect();
     let mut positions = positions.into_iter();
     (keys, lists.iter().map(|list| positions.by_ref().take(list.len()).collect()).collect())
 }
 
-/// Like [`unique`], but writes the positions of all lists into one slice.
-pub(super) fn unique_into(
+/// Arranges the distinct keys of `lists`, and writes a number for each key, which [`rank`] turns
+/// into its position.
+pub(super) fn number(
     arrangement: Arrangement,
     lists: &[&[u64]],
-    positions: &mut [u32],
-) -> UniqueKeys {
-    let mut seen = KeySet::new(positions.len());
+    numbers: &mut [u32],
+) -> ArrangedTable {
+    let mut seen = KeySet::new(numbers.len());
     let mut start = 0;
     for list in lists {
-        for (number, &key) in positions[start..].iter_mut().zip(*list) {
-            *number = seen.insert(key);
-        }
+        seen.insert_all(list, &mut numbers[start..]);
         start += list.len();
     }
     // Deduplicating first means that only unique keys have to be sorted.
-    let mut keys = seen.keys[1..seen.len].to_vec();
-    arrangement.arrange(&mut keys);
-    let mut ranks = vec![0; seen.len];
-    for (rank, &key) in (0..).zip(&keys) {
-        ranks[seen.slots[seen.slot(key)] as usize] = rank;
+    ArrangedTable::new(arrangement, &seen.keys[1..seen.len])
+}
+
+/// Replaces the results of [`number`] with the positions of their keys, counted from `first`.
+pub(super) fn rank(table: &ArrangedTable, first: u32, numbers: &mut [u32]) {
+    let mut ranks = vec![0; table.keys().len() + 1];
+    for (rank, (_, position)) in (first..).zip(table.keys()) {
+        ranks[position as usize + 1] = rank;
     }
-    for number in positions {
+    for number in numbers {
         *number = ranks[*number as usize];
     }
-    keys
 }
 
 /// Reinterprets keys as the signed integers of a tensor, in place.
@@ -62,11 +65,11 @@ pub fn to_unsigned(keys: Vec<i64>) -> Vec<u64> {
 /// Returns the positions in `unique` and in `others` of each key that both have.
 pub(super) fn common(unique: &[u64], others: &[u64]) -> Vec<(u32, u32)> {
     let mut set = KeySet::new(2 * unique.len());
-    unique.iter().for_each(|&key| _ = set.insert(key));
+    set.insert_all(unique, &mut vec![0; unique.len()]);
     let mut pairs = vec![(0, 0); others.len()];
     let mut count = 0;
     for (index, &key) in (0..).zip(others) {
-        let number = set.slots[set.slot(key)];
+        let number = set.slots[slot(&set.keys, &set.slots, set.shift, key)];
         pairs[count] = (number.wrapping_sub(1), index);
         count += usize::from(number != 0);
     }
@@ -95,29 +98,39 @@ impl KeySet {
         Self { keys: vec![0; count + 1], len: 1, slots: vec![0; 1 << bits], shift: 64 - bits }
     }
 
-    /// Returns the slot that has `key`, or else the empty one in which it belongs.
-    #[inline(always)]
-    fn slot(&self, key: u64) -> usize {
-        let mut slot = (mix64(key) >> self.shift) as usize;
-        loop {
-            let number = self.slots[slot];
-            // The compiler would turn `is empty || is equal` into two branches.
-            if black_box((self.keys[number as usize] ^ key).min(number.into())) == 0 {
-                return slot;
-            }
-            slot = (slot + 1) & (self.slots.len() - 1);
+    /// Inserts the keys of `list`, and writes their numbers.
+    fn insert_all(&mut self, list: &[u64], numbers: &mut [u32]) {
+        // In local variables, these stay in registers across the `black_box` of `slot`.
+        let keys = &mut self.keys[..];
+        let slots = &mut self.slots[..];
+        let shift = self.shift;
+        let mut len = self.len;
+        for (number, &key) in numbers.iter_mut().zip(list) {
+            let at = slot(keys, slots, shift, key);
+            let slot = &mut slots[at];
+            let is_new = *slot == 0;
+            *slot = select_unpredictable(is_new, len as u32, *slot);
+            *number = *slot;
+            keys[len] = key;
+            len += usize::from(is_new);
         }
+        self.len = len;
     }
+}
 
-    /// Returns the number of the key.
-    #[inline(always)]
-    fn insert(&mut self, key: u64) -> u32 {
-        let slot = self.slot(key);
-        let is_new = self.slots[slot] == 0;
-        self.slots[slot] = select_unpredictable(is_new, self.len as u32, self.slots[slot]);
-        self.keys[self.len] = key;
-        self.len += usize::from(is_new);
-        self.slots[slot]
+/// Returns the slot of a [`KeySet`] that has `key`, or else the empty one in which it belongs.
+#[inline(always)]
+fn slot(keys: &[u64], slots: &[u32], shift: u32, key: u64) -> usize {
+    // Folding the product lets every bit of a raw ID reach the highest ones.
+    let product = u128::from(key) * u128::from(MIX[0]);
+    let mut slot = ((product as u64 ^ (product >> u64::BITS) as u64) >> shift) as usize;
+    loop {
+        let number = slots[slot];
+        // The compiler would turn `is empty || is equal` into two branches.
+        if black_box((keys[number as usize] ^ key).min(number.into())) == 0 {
+            return slot;
+        }
+        slot = (slot + 1) & (slots.len() - 1);
     }
 }
 

@@ -72,6 +72,7 @@ pub(crate) async fn pull_batch(
             values,
         });
     let requests = Vec::from_iter(requests);
+    let options = PullOptions { arranged: Some(&batch.keys.keys), ..options };
     pull_into(session, requests, dense, options).await
 }
 

@@ -2,7 +2,6 @@
 
 use downpour_core::simd::instruction_set::InstructionSet;
 use downpour_core::simd::prefetch::Prefetcher;
-use downpour_features::pool::add;
 
 /// The number of positions by which rows are fetched ahead of their use.
 const PREFETCH_DISTANCE: usize = 16;
@@ -59,14 +58,47 @@ pub fn select_rows(rows: &[f32], dim: usize, positions: &[u32], selected: &mut [
     });
 }
 
-/// Adds each row of `gradient` to the row of `sums` at its position.
+/// Overwrites each row of `sums` with the sum of the rows of `gradient` that have its position.
 ///
 /// # Panics
 /// Panics if `gradient` or `sums` is too short.
 pub fn scatter_rows(gradient: &[f32], dim: usize, positions: &[u32], sums: &mut [f32]) {
+    // Zeroing all rows first would write them twice, which takes a third longer.
+    let mut masks = vec![0; sums.len() / dim];
     specialized!(dim, {
         for (at, position) in prefetching(positions, sums.as_ptr(), dim).enumerate() {
-            add(&mut sums[position * dim..][..dim], &gradient[at * dim..][..dim], 1.0);
+            let mask = std::mem::replace(&mut masks[position], u32::MAX);
+            let row = &gradient[at * dim..][..dim];
+            add_masked(&mut sums[position * dim..][..dim], mask, row);
         }
     });
+    for (row, _) in sums.chunks_exact_mut(dim).zip(masks).filter(|(_, mask)| *mask == 0) {
+        row.fill(0.0);
+    }
+}
+
+/// Adds `row` to `sums`, or to zeros if `mask` is 0. Which it is cannot be predicted.
+#[inline(always)]
+fn add_masked(sums: &mut [f32], mask: u32, row: &[f32]) {
+    let add = |sum: f32, value: f32| f32::from_bits(sum.to_bits() & mask) + value;
+    let (wide_sums, sums) = sums.as_chunks_mut::<8>();
+    let (wide_row, row) = row.as_chunks::<8>();
+    // Working on copies tells the compiler that the two do not overlap.
+    for (sums, &values) in wide_sums.iter_mut().zip(wide_row) {
+        let old = *sums;
+        *sums = std::array::from_fn(|at| add(old[at], values[at]));
+    }
+    sums.iter_mut().zip(row).for_each(|(sum, &value)| *sum = add(*sum, value));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scattered_sums_do_not_depend_on_the_old_memory() {
+        let mut sums = [f32::NAN; 6];
+        scatter_rows(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0], 2, &[2, 0, 2], &mut sums);
+        assert_eq!(sums, [3.0, 4.0, 0.0, 0.0, 6.0, 8.0]);
+    }
 }

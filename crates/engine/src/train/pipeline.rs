@@ -62,7 +62,7 @@ use super::replay::{Basis, KeysInFlight, Receipt};
 use super::rounds::Member;
 use super::traces;
 use crate::asynchrony::Asynchrony;
-use crate::batch::{Buffer, BufferPool, PreparedBatch, Shared, UniqueKeys, pull, pull_batch};
+use crate::batch::{BatchKeys, Buffer, PreparedBatch, Shared, UniqueKeys, pull, pull_batch};
 use crate::connection::{InFlight, InFlightGuard, with_session_error};
 use crate::spec::TableHandle;
 use crate::tasks::{KnownProgress, StepEnd};
@@ -160,6 +160,8 @@ pub(crate) enum Command {
 pub(crate) struct Push {
     pub(crate) clock: u64,
     pub(crate) rows: Vec<(VariableId, Shared<u64>, SharedFloats)>,
+    /// The keys of the step's batch, of which those in `rows` are mostly views.
+    pub(crate) batch_keys: Option<Arc<BatchKeys>>,
     pub(crate) dense: Vec<(VariableId, SharedFloats)>,
     /// See [`PushBatch::summaries`].
     pub(crate) summaries: BTreeMap<VariableId, Vec<f32>>,
@@ -293,7 +295,6 @@ impl TrainPipeline {
         let mut ramp = self.takes_slots.then(|| Ramp::new(&self.session, 1));
         let replays = self.own_pushes.is_some();
         let mut keys_in_flight = self.keys_in_flight.take();
-        let buffers = BufferPool::default();
         let mut spare_slot = None;
         let mut pulls = FuturesOrdered::new();
         let mut pushes = FuturesUnordered::new();
@@ -376,7 +377,7 @@ impl TrainPipeline {
                 let permission = (grant, round, slot);
                 let options = self.pull_options(span.traceparent());
                 let wanted = (cache, basis, PullOptions { progress: !self.dense_once, ..options });
-                let rows = buffers.take(work.prepared.keys.floats());
+                let rows = Buffer::take(work.prepared.keys.floats());
                 pulls.push_back(load(session, work, rows, read_delay, permission, wanted, span));
                 continue;
             }
@@ -606,6 +607,7 @@ impl Push {
             marked_shards: if marks_all { MarkedShards::All } else { MarkedShards::None },
             clock: self.clock,
             rows: rows.collect(),
+            arranged: self.batch_keys.as_ref().map(|batch| &batch.keys),
             dense: dense.collect(),
             values: Vec::new(),
             assignments: Vec::new(),

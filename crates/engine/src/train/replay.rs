@@ -112,7 +112,7 @@ impl KeysInFlight {
 
     fn basis(&self, job: Arc<JobState>, batch: &PreparedBatch, dense: &[VariableId]) -> Basis {
         let view = &job.view;
-        let bytes = batch.keys.keys.len() * KEY_WORK_BYTES;
+        let bytes = batch.keys.keys.all().len() * KEY_WORK_BYTES;
         let tables = batch.layout.tables.iter().enumerate();
         let tables = COPYING.map(bytes * self.batches.len(), tables, |(at, table)| {
             let earlier = self.batches.values().map(|earlier| earlier.keys.of_table(at));

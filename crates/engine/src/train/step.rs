@@ -1,6 +1,6 @@
 //! One step of a loop: parameter buffers in, gradient buffers out.
 
-mod deferred;
+mod end;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -38,7 +38,7 @@ use crate::spec::{Layout, TableHandle};
 use crate::tasks::{KnownProgress, Trials};
 use crate::variables::{DenseVariable, LrScales, Optimizers};
 use crate::{Error, NonFinite, Result};
-pub use deferred::DeferredPush;
+pub use end::DeferredPush;
 
 /// The error in the trace of a step that [`OnNonFinite::Skip`] skips.
 pub(super) const NOT_FINITE: &str = "skipped: the loss or a gradient is not finite";
@@ -686,54 +686,6 @@ impl Step {
             samples: self.samples,
             batch: self.batch(),
         }
-    }
-
-    /// Finishes the step and pushes its gradients in the background, without copying them.
-    /// [`Steps::next`](super::Steps::next) reports a failed push.
-    ///
-    /// `loss` is the mean over the batch. It is only logged and checked, and may be `None`.
-    ///
-    /// Each table may appear once in `table_gradients`: combine the gradients of lookups with
-    /// [`TableGradient::merge`]. Each dense gradient is row-major and has the shape of its
-    /// variable. Variables without a gradient are not updated. For running statistics,
-    /// `dense_gradients` holds the [observed value](crate::Average::observed).
-    ///
-    /// # Errors
-    /// Fails for a step of an evaluation. If the loss or a gradient is not finite, the loop's
-    /// [`OnNonFinite`] policy applies.
-    pub fn push(
-        self,
-        loss: impl Into<Option<f64>>,
-        table_gradients: Vec<TableGradient>,
-        dense_gradients: Vec<(VariableId, Vec<f32>)>,
-    ) -> Result<()> {
-        self.require_pushable()?;
-        let context = &self.guard.context;
-        context.asynchrony.lock().defers = false;
-        let buffers = context.buffer_changes(&dense_gradients);
-        let ending = context.end_step();
-        let push =
-            context.check(self.source(), ending, loss.into(), table_gradients, dense_gradients);
-        self.count_rejection(&push);
-        if !matches!(push, Ok(Some(_))) && !self.leaves_round(&push) {
-            self.report_overflow(buffers)?;
-        }
-        match self.guard.span.check(push)? {
-            Some(push) => {
-                context.trials.lock().cover(self.number, self.held);
-                let push = context.cover(push, self.covered, self.covered_samples);
-                self.guard.push(Push { held: self.held, ..push });
-            }
-            None => self.guard.span.fail(NOT_FINITE),
-        }
-        Ok(())
-    }
-
-    fn require_pushable(&self) -> Result<()> {
-        if !self.guard.context.trains {
-            return Err(Error::usage("cannot push a step of an evaluation: drop it instead"));
-        }
-        self.divisor_error.lock().take().map_or(Ok(()), Err)
     }
 }
 
