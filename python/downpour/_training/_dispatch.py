@@ -126,7 +126,7 @@ class Leader:
     def on_wait(self) -> None:
         """Serves checkpoints and signals while there is no batch, as on a quiet stream."""
         if self._group.native.is_awaited():
-            self._group.store()
+            self._group.store_state()
         if time.monotonic() - self._sent_at > _IDLE_INTERVAL_S:
             self.send(_Idle())
 

@@ -22,7 +22,7 @@ from downpour._training import _packing, _wrappers
 from downpour._training._dense_optimizers import DenseOptimizers, Paths
 from downpour._training._mirror import DenseGroup, Mirror
 from downpour._training._network import NetworkChecks
-from downpour._training._owner import DenseOwner, stored_state
+from downpour._training._owner import OptimizerOwner, stored_state
 from downpour._training._process_group import Meeting, Point, Ranks
 from downpour._training._session import Session
 from downpour._training._variables import OwnedWeight, Variable
@@ -52,7 +52,7 @@ def _checksum(tensor: Tensor | None) -> int:
     return int(bits.cumsum(0, dtype=torch.int64).sum())
 
 
-class GroupOwner(DenseOwner):
+class GroupOwner(OptimizerOwner):
     """One rank's part. Every rank must create it at the same time.
 
     Args:
@@ -190,7 +190,7 @@ class GroupOwner(DenseOwner):
         versions = [_torch_private.version(weight) for weight in weights if self.is_sharded]
         return self.optimizers.version, versions, [_checksum(tensor) for tensor in tensors]
 
-    def store(self) -> None:
+    def store_state(self) -> None:
         """Stores the state. If it is sharded and has changed, every rank must make this call."""
         if self._is_in_step:
             raise UsageError(
@@ -273,7 +273,7 @@ class GroupOwner(DenseOwner):
             yield
             return
         if self.is_sharded:
-            self.store()
+            self.store_state()
         self._is_alone = True
         try:
             with self._running_alone(self._stored):

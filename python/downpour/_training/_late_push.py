@@ -1,13 +1,15 @@
-"""Pushes a step from another thread, while the device computes the next one."""
+"""What a step pushes, and the thread that does so while the device computes the next one."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import NamedTuple
 
 from downpour import _native
 from downpour._base._background import Background
 from downpour._base._device import Download, Floats
 from downpour.data._keys import Keys
+from downpour.nn._rows import Tables
 
 _PUSHING = Background("downpour-push")
 
@@ -24,6 +26,17 @@ class RowUpdate(NamedTuple):
     @staticmethod
     def copied(table: str, keys: Keys, gradient: Floats) -> "RowUpdate":
         return RowUpdate([table], [len(keys)], keys.copy(), gradient.copy())
+
+
+def read_rows(tables: Tables, transfer: Download) -> Callable[[], list[RowUpdate]]:
+    """Returns a function that has the tables' gradients once `transfer` has been received."""
+    # The engine sends a gradient while the program goes on, and perhaps changes it.
+    found = tables.gradients(copies_held=True)
+    rows = list(map(attrgetter("rows"), found))
+    arrays = transfer.add(dict(enumerate(map(attrgetter("gradient"), found))))
+    return lambda: [
+        RowUpdate(own.names, own.counts, own.keys, arrays[at]) for at, own in enumerate(rows)
+    ]
 
 
 class Gradients(NamedTuple):

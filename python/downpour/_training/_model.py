@@ -24,7 +24,7 @@ from downpour._training._guard import checking_optimizers
 from downpour._training._item_set import SharedItems
 from downpour._training._mirror import Mirror
 from downpour._training._network import NetworkChecks
-from downpour._training._owner import Ownership
+from downpour._training._owner import OptimizerOwner, Ownership
 from downpour._training._reruns import Settings
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
@@ -487,7 +487,7 @@ class AttachedModel:
         if type(self.optimizer) in kinds or not self.step.is_live:
             return
         owner = self.step.owner
-        if owner is not None and owner.optimizers.is_stepping:
+        if isinstance(owner, OptimizerOwner) and owner.optimizers.is_stepping:
             return
         shared = {*self.table_of, *self.dense_paths()}
         params = (param for group in optimizer.param_groups for param in group["params"])

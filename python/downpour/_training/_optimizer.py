@@ -28,7 +28,13 @@ from downpour._training._groups import (
     make_groups,
 )
 from downpour._training._model import AttachedModel
-from downpour._training._owner import AsynchronousOwner, DenseOwner, Ownership, drop_stored_state
+from downpour._training._owner import (
+    AsynchronousOwner,
+    DenseOwner,
+    OptimizerOwner,
+    Ownership,
+    drop_stored_state,
+)
 from downpour._training._process_group import Point
 from downpour._training._scheduler import Scheduling
 from downpour._training._variables import Definition
@@ -90,8 +96,9 @@ class Optimizer(torch.optim.Optimizer):
         is_served = model.ownership is Ownership.SERVERS
         rule = checked_rule("dense", dense) if is_served else sparse
         self._groups = make_groups(model, sparse, rule, groups)
-        model.step.owner = None if is_served else _new_owner(model, dense)
-        self._dense = model.step.owner.optimizers if model.step.owner else None
+        owner = None if is_served else _new_owner(model, dense)
+        model.step.owner = owner or DenseOwner()
+        self._dense = None if owner is None else owner.optimizers
         self._is_built = False
         super().__init__([group.entry for group in self._groups] or [{"params": []}], {})
         self._is_built = True
@@ -442,7 +449,7 @@ class Optimizer(torch.optim.Optimizer):
         raise TypeError("a downpour.Optimizer cannot be pickled or copied; save its state_dict()")
 
 
-def _new_owner(model: AttachedModel, dense: DenseSource) -> DenseOwner:
+def _new_owner(model: AttachedModel, dense: DenseSource) -> OptimizerOwner:
     paths = model.dense_paths()
     given = _dense_optimizers.build(dense, model.module, model.table_of)
     if any(isinstance(optimizer, Optimizer) for optimizer in given):

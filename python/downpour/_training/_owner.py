@@ -1,8 +1,8 @@
-"""Trains the dense weights on the workers (docs/reference/python.md#who-owns-the-dense-weights)."""
+"""The three owners of dense weights (docs/reference/python.md#who-owns-the-dense-weights)."""
 
 import math
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from typing import cast
 
@@ -10,14 +10,17 @@ import numpy as np
 import torch
 from torch import nn
 
+from downpour._base import _torch_private
 from downpour._base._device import Download, Floats
 from downpour._base._environment import group_size
 from downpour._training import _packing, _wrappers
 from downpour._training._dense_optimizers import DenseOptimizers, Paths, State
+from downpour._training._late_push import Gradients, RowUpdate, read_rows
 from downpour._training._mirror import Mirror
 from downpour._training._session import Session
 from downpour._training._variables import OwnedWeight, take_weight_changes
 from downpour.errors import UsageError
+from downpour.nn._rows import Tables
 
 #: The shortest time between two uploads of the optimizer state that no save has asked for.
 _UPLOAD_SECONDS = 10.0
@@ -58,21 +61,71 @@ def drop_stored_state(session: Session, paths: Collection[str]) -> None:
 
 
 class DenseOwner:
-    """Steps the optimizers of the dense weights. `Step` calls the methods, in their order here."""
+    """Updates the dense weights. `Step` calls the methods, in their order here.
+
+    This class leaves all of that to the servers.
+    """
 
     #: Whether the methods may wait for other processes, which must then call them too.
     is_collective = False
+    #: Whether a step may end before its gradients have reached the host, and so skip `update`.
+    may_defer = True
+
+    def load(self) -> None:
+        """Takes what the job has stored, after an attachment or a return to the best model."""
+
+    def read(self, transfer: Download) -> None:
+        """Adds what `update` needs on the host to the transfer of a step's gradients."""
+
+    def update(self, gradients: Gradients, tables: Tables) -> Gradients:
+        """Takes its part of a step, and returns what the servers get."""
+        return gradients
+
+    def after_push(self) -> None:
+        """Notes that a step has been pushed."""
+
+    def store(self, mirror: Mirror) -> None:
+        """Gives the job what a checkpoint must have, and no push has brought."""
+
+
+class OptimizerOwner(DenseOwner):
+    """Steps optimizers of PyTorch."""
+
+    may_defer = False
 
     def __init__(self, session: Session, optimizers: DenseOptimizers, paths: Paths) -> None:
         self._session = session
         self.optimizers = optimizers
         self.paths = paths
 
-    def load(self) -> None:
-        """Takes what the job has stored, after an attachment or a return to the best model."""
+    def update(self, gradients: Gradients, tables: Tables) -> Gradients:
+        rows, dense, loss = gradients
+        is_finite = all(np.isfinite(own.gradient).all() for own in rows)
+        is_finite = is_finite and math.isfinite(loss or 0)
+        with _torch_private.profiled("downpour::dense_step"):
+            applies = self.agree(is_finite)
+            rows = self._step_with_hooks(applies, rows, tables)
+        if self.is_collective and is_finite and not applies:
+            # The engine then rejects the step as it does on the rank that is at fault.
+            loss = math.nan
+        return Gradients(rows, [*dense, *self.changes()], loss)
 
-    def read(self, transfer: Download) -> None:
-        """Adds what `agree` and `step` need on the host to the transfer of a step's gradients."""
+    def _step_with_hooks(
+        self, applies: bool, rows: Sequence[RowUpdate], tables: Tables
+    ) -> Sequence[RowUpdate]:
+        """Returns the gradients of the rows, which a hook of the optimizers may clip."""
+        versions = _gradient_versions(tables)
+        self.step(applies)
+        # Such a hook runs after the mean over the ranks.
+        tables.was_clipped_locally = False
+        # What the program holds on the CPU may change without a trace, even after the step.
+        held = tables.gradients() if tables.held else []
+        if _gradient_versions(tables) == versions and not any(own.gradient.is_cpu for own in held):
+            return rows
+        transfer = Download()
+        changed = read_rows(tables, transfer)
+        transfer.receive()
+        return changed()
 
     def agree(self, is_finite: bool) -> bool:
         """Returns whether the step applies, given whether its loss and its rows are finite."""
@@ -89,14 +142,20 @@ class DenseOwner:
         """Returns what to push for the step, each with the index of its variable."""
         return []
 
-    def after_push(self) -> None:
-        """Notes that a step has been pushed."""
+    def store(self, mirror: Mirror) -> None:
+        mirror.store_weights()
+        self.store_state()
 
-    def store(self) -> None:
-        """Gives the job what a checkpoint must have, and no push has brought."""
+    def store_state(self) -> None:
+        raise NotImplementedError
 
 
-class AsynchronousOwner(DenseOwner):
+def _gradient_versions(tables: Tables) -> list[tuple[int, int]]:
+    gradients = (own.gradient for own in tables.gradients())
+    return [(own.data_ptr(), _torch_private.version(own)) for own in gradients]
+
+
+class AsynchronousOwner(OptimizerOwner):
     """Pushes the difference that each step makes. The chief's optimizer state is the job's."""
 
     def __init__(
@@ -205,7 +264,7 @@ class AsynchronousOwner(DenseOwner):
             duration = time.monotonic() - started
             self._upload_due = started + max(_UPLOAD_SECONDS, duration / _UPLOAD_SHARE)
 
-    def store(self) -> None:
+    def store_state(self) -> None:
         if self._session.index == 0 and self._stored_version != self.optimizers.version:
             self._session.store_optimizer_state(self._packed_state())
             self._stored_version = self.optimizers.version

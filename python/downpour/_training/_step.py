@@ -8,7 +8,6 @@ On a GPU, a step may end before its gradients have reached the host (`LatePush`)
 computes it while the program launches the next one. docs/internals/step.md has the rules.
 """
 
-import math
 import warnings
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -16,7 +15,6 @@ from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
 from itertools import chain, compress, starmap
-from operator import attrgetter
 from typing import Protocol
 
 import numpy as np
@@ -30,7 +28,7 @@ from downpour._base._device import Download, Floats, Upload, download, split
 from downpour._base._torch_private import profiled
 from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
-from downpour._training._late_push import Gradients, RowUpdate
+from downpour._training._late_push import Gradients, RowUpdate, read_rows
 from downpour._training._mirror import Mirror
 from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
@@ -97,8 +95,7 @@ class Step:
         self.pushes = 0
         #: Those that another thread has made, while the device went on with the next step.
         self.late_pushes = 0
-        #: Updates the dense weights, unless the servers do.
-        self.owner: DenseOwner | None = None
+        self.owner = DenseOwner()
         #: Returns whether the rows of the current batch get gradients.
         self.pushes_rows: Callable[[], bool] = lambda: True
         #: Runs before a loop starts, which resets the optimizer state of a rule that has changed.
@@ -200,8 +197,7 @@ class Step:
         self._reported_frozen.clear()
         self._forget_items()
         self.overwrite(values)
-        if self.owner is not None:
-            self.owner.load()
+        self.owner.load()
 
     def _forget_items(self) -> None:
         if self._items is not None:
@@ -317,13 +313,12 @@ class Step:
         has_best_model = end is not None and end.has_best_model
         if has_best_model:
             self._mirror.forget_changes()
-            if self.owner is not None:
-                self.owner.load()
+            self.owner.load()
         # The statistics of accumulated batches belong to a step that may follow the loop.
         is_finite = (buffer.tensor.isfinite().all() for buffer in self._mirror.buffers)
         self.refresh(keep_buffers=self.has_gradients and not has_best_model and all(is_finite))
         # An exception ends a loop as a `break` does, and the other ranks would never come.
-        if end is not None or not (self.owner and self.owner.is_collective):
+        if end is not None or not self.owner.is_collective:
             self.store_owned_state()
 
     def leave_loop(self, loop: Loop) -> None:
@@ -425,16 +420,6 @@ class Step:
         rows = (own.gradient for own in self._tables.gradients())
         return [*rows, *self._dense_gradients().values()]
 
-    def _read_rows(self, transfer: Download) -> Callable[[], list[RowUpdate]]:
-        """Returns a function that has the tables' gradients once `transfer` has been received."""
-        # The engine sends a gradient while the program goes on, and perhaps changes it.
-        found = self._tables.gradients(copies_held=True)
-        rows = list(map(attrgetter("rows"), found))
-        arrays = transfer.add(dict(enumerate(map(attrgetter("gradient"), found))))
-        return lambda: [
-            RowUpdate(own.names, own.counts, own.keys, arrays[at]) for at, own in enumerate(rows)
-        ]
-
     def _dense_gradients(self) -> dict[int, Tensor]:
         served = self._mirror.served_tensors()
         return {
@@ -450,7 +435,7 @@ class Step:
         if not native.is_in_fixed_round():
             return None
         transfer = Download()
-        tables = self._read_rows(transfer)
+        tables = read_rows(self._tables, transfer)
         dense = transfer.add(self._dense_gradients())
         transfer.receive()
         with profiled("downpour::wait"):
@@ -485,13 +470,12 @@ class Step:
             transfer = Download()
             host_loss = _read_loss(transfer, loss)
             reads = transfer.add(self._take_later_reads()) if self._later_reads else {}
-            row_updates = self._read_rows(transfer)
+            row_updates = read_rows(self._tables, transfer)
             served = self._mirror.served_tensors()
             compares_all = (self.pushes + 1) % _COMPARE_ALL_STEPS == 0
             dense = self._mirror.read(served, transfer, with_counts=compares_all)
-            if self.owner is not None:
-                self.owner.read(transfer)
-            is_late = self._may_overlap and self.owner is None and transfer.start()
+            self.owner.read(transfer)
+            is_late = self._may_overlap and self.owner.may_defer and transfer.start()
             # The device has this step to work on, so waiting for the earlier one leaves it busy.
             self._session.finish_push()
             is_late = is_late and not self._mirror.must_push_at_once
@@ -513,7 +497,13 @@ class Step:
             samples = min((self._samples or self._abandoned_samples).values(), default=1)
         if not is_late:
             self._last_loss = host_loss()
-            self._push_now(row_updates(), item_updates, self._mirror.updates(dense), samples)
+            updates = self._mirror.updates(dense)
+            if self._mirror.has_buffers:
+                self._assign_between_rounds()
+            own = Gradients(row_updates(), updates, self._last_loss)
+            rows, changes, self._last_loss = self.owner.update(own, self._tables)
+            own = Gradients([*rows, *item_updates], changes, self._last_loss)
+            self._note_push(self._session.push(own, samples, self._end_for_push()))
             return
         late_updates = self._mirror.late_updates(dense)
 
@@ -557,50 +547,6 @@ class Step:
             self.late_pushes += 1
         self._note_push(weights)
 
-    def _push_now(
-        self,
-        tables: Sequence[RowUpdate],
-        items: Sequence[RowUpdate],
-        updates: Sequence[tuple[int, Floats]],
-        samples: int,
-    ) -> None:
-        if self._mirror.has_buffers:
-            self._assign_between_rounds()
-        if self.owner is not None:
-            has_finite_rows = all(np.isfinite(own.gradient).all() for own in tables)
-            is_finite = has_finite_rows and math.isfinite(self._last_loss or 0)
-            with profiled("downpour::dense_step"):
-                applies = self.owner.agree(is_finite)
-                tables = self._step_owner(self.owner, applies, tables)
-            if self.owner.is_collective and is_finite and not applies:
-                # The engine then rejects the step as it does on the rank that is at fault.
-                self._last_loss = math.nan
-            updates = [*updates, *self.owner.changes()]
-        computation = self._end_for_push()
-        gradients = Gradients([*tables, *items], updates, self._last_loss)
-        self._note_push(self._session.push(gradients, samples, computation))
-
-    def _step_owner(
-        self, owner: DenseOwner, applies: bool, tables: Sequence[RowUpdate]
-    ) -> Sequence[RowUpdate]:
-        """Returns the gradients of the rows, which a hook of the owner's optimizers may clip."""
-        versions = self._gradient_versions()
-        owner.step(applies)
-        # Such a hook runs after the mean over the ranks.
-        self._tables.was_clipped_locally = False
-        # What the program holds on the CPU may change without a trace, even after the step.
-        held = self._tables.gradients() if self._tables.held else []
-        if self._gradient_versions() == versions and not any(own.gradient.is_cpu for own in held):
-            return tables
-        transfer = Download()
-        changed = self._read_rows(transfer)
-        transfer.receive()
-        return changed()
-
-    def _gradient_versions(self) -> list[tuple[int, int]]:
-        gradients = (own.gradient for own in self._tables.gradients())
-        return [(own.data_ptr(), _torch_private.version(own)) for own in gradients]
-
     def _end_for_push(self) -> Computation:
         self._passes.note_step()
         self._may_overlap = False
@@ -613,8 +559,7 @@ class Step:
         self.pushes += 1
         if weights is not None:
             self._load_dense(weights, is_of_step=True)
-        if self.owner is not None:
-            self.owner.after_push()
+        self.owner.after_push()
 
     def skip_overflow(self) -> None:
         """Ends a step that a gradient scaler has skipped. Its batches need no other step."""
@@ -754,9 +699,7 @@ class Step:
 
     def store_owned_state(self) -> None:
         """Gives the job the dense weights that the workers own, and their optimizer state."""
-        if self.owner is not None:
-            self._mirror.store_weights()
-            self.owner.store()
+        self.owner.store(self._mirror)
 
     def prepare_save(self) -> None:
         """Like `store_buffers`, but fails if other workers would see that in any order."""
