@@ -116,6 +116,8 @@ def local_cluster(*flags, programs=PROGRAMS):
         while lines[-1:] != ["}\n"]:
             lines.append(process.stdout.readline() or sys.exit("the cluster did not start"))
         nodes = json.loads("".join(lines))
+        if nodes.get("tls_dir"):
+            os.environ["DOWNPOUR_TLS_DIR"] = nodes["tls_dir"]
         yield nodes["coordinators"][0]["address"], [server["pid"] for server in nodes["servers"]]
 
 

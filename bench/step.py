@@ -112,8 +112,14 @@ def run_product(folder: Path, shape: argparse.Namespace) -> Times:
             optimizer.step()
             yield len(batch)
 
-    with downpour.connect() as cluster:
-        return time_steps(steps(cluster.job("step")), shape)
+    if not shape.replicated:
+        with downpour.connect() as cluster:
+            return time_steps(steps(cluster.job("step")), shape)
+    with (
+        common.local_cluster("--servers=2", "--tls") as (address, _),
+        downpour.connect(address) as cluster,
+    ):
+        return time_steps(steps(cluster.job("step", replicas=2, compression="on")), shape)
 
 
 def run_peer(folder: Path, shape: argparse.Namespace) -> Times:
@@ -165,6 +171,9 @@ def main() -> None:
     for name, default in defaults.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     parser.add_argument("--quick", action="store_true", help="one round, not three")
+    parser.add_argument(
+        "--replicated", action="store_true", help="two servers, two replicas, TLS and compression"
+    )
     parser.add_argument("--peer-python", default=sys.executable, help="a Python that has FBGEMM")
     parser.add_argument("--run", nargs=2, help=argparse.SUPPRESS)
     shape = parser.parse_args()
