@@ -109,6 +109,7 @@ nav:
       - Plan a large cluster: guides/capacity.md
       - Scaling: operations/scaling.md
       - Backup and restore: operations/backup-and-restore.md
+      - Inspect and erase a user: guides/erasure.md
       - Monitoring: operations/monitoring.md
       - Troubleshooting: operations/troubleshooting.md
       - Runbook for an online model: operations/runbook.md

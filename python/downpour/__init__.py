@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from downpour._predict import Model, Recommender, assist_export, load
     from downpour._training._loader import Loader, Validation
     from downpour._training._optimizer import Optimizer
-    from downpour._training._table import Table
+    from downpour._training._table import RowInfo, Table
     from downpour._training._trainer import TrainerSupport
     from downpour.data._batch import Batch
     from downpour.data._dataset import Dataset
@@ -70,6 +70,7 @@ __all__ = [
     "Recommender",
     "Report",
     "RolledBackError",
+    "RowInfo",
     "Schema",
     "Signature",
     "Storage",
@@ -112,6 +113,7 @@ _DEFINED_IN = {
     "Optimizer": "_training._optimizer",
     "Recommender": "_predict",
     "Report": "_evaluation._report",
+    "RowInfo": "_training._table",
     "Schema": "data._schema",
     "Signature": "data._signature",
     "Storage": "data._storage",

@@ -687,7 +687,7 @@ class Job:
         self._native.log_params([(str(name), str(value)) for name, value in params.items()])
 
     def table(self, name: str) -> Table:
-        """Returns an embedding table, to read or write its rows as NumPy arrays.
+        """Returns an embedding table, to read, write, inspect or delete its rows.
 
         Raises:
             UsageError: The job has no such table. `optimizer` creates those of a model.

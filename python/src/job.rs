@@ -19,9 +19,11 @@ use crate::arrays::{Array, FloatsIn, KeysIn, array, key_array, to_keys, to_vec};
 use crate::data::Schema;
 use crate::error::{raise, usage};
 use crate::events::RejectedKeys;
+use crate::hold::ModelHold;
 use crate::lookup::{LookupResult, RequestIn, to_lookups, to_result};
 use crate::metric_events::{MetricEvent, MetricQueue};
 use crate::push::{DeferredPush, RowUpdate, RowUpdateIn};
+use crate::rows::{KeyRule, RowInfo};
 use crate::signature::Signature;
 use crate::spec::{Optimizer, TableDefinition, consistency};
 use crate::wait::{Local, wait};
@@ -112,28 +114,6 @@ pub(crate) struct ModelVersion {
     version: u64,
     /// The location, the job and the name.
     checkpoint: Option<(String, String, String)>,
-}
-
-/// See [`engine::ModelHold`].
-#[pyclass(frozen, module = "downpour._native")]
-pub(crate) struct ModelHold {
-    #[pyo3(get)]
-    version: String,
-    hold: Local<Mutex<Option<engine::ModelHold>>>,
-}
-
-#[pymethods]
-impl ModelHold {
-    fn check(&self, py: Python<'_>) -> PyResult<()> {
-        self.hold.wait(py, |hold| hold.lock().as_ref().map_or(Ok(()), engine::ModelHold::check))
-    }
-
-    fn release(&self, py: Python<'_>) -> PyResult<()> {
-        self.hold.wait(py, |hold| {
-            *hold.lock() = None;
-            Ok(())
-        })
-    }
 }
 
 /// The names and shapes of dense variables, their initial values, and their optimizer.
@@ -541,6 +521,46 @@ impl Job {
         })
     }
 
+    fn key_rule(
+        &self,
+        py: Python<'_>,
+        table: String,
+        feature: Option<String>,
+    ) -> PyResult<KeyRule> {
+        self.with_job(py, move |job| job.key_rule(&table, feature.as_deref()).map(KeyRule))
+    }
+
+    fn delete_rows(&self, py: Python<'_>, table: String, keys: KeysIn<'_>) -> PyResult<u64> {
+        let keys = to_keys(&keys);
+        self.with_state(py, move |job, state| {
+            state.forget_table(&table);
+            job.delete_rows(&table, &keys)
+        })
+    }
+
+    fn inspect_rows(
+        &self,
+        py: Python<'_>,
+        table: String,
+        keys: KeysIn<'_>,
+    ) -> PyResult<Vec<RowInfo>> {
+        let keys = to_keys(&keys);
+        let rows = self.with_job(py, move |job| job.inspect_rows(&table, &keys))?;
+        Ok(rows.into_iter().map(Into::into).collect())
+    }
+
+    fn revision(&self, py: Python<'_>) -> PyResult<u64> {
+        Ok(self.0.get(py)?.job.revision())
+    }
+
+    fn last_row_change(&self, py: Python<'_>) -> PyResult<Option<u64>> {
+        self.with_job(py, engine::Job::last_row_change)
+    }
+
+    fn save_periodic(&self, py: Python<'_>) -> PyResult<Option<String>> {
+        self.with_job(py, |job| job.checkpointer().save_periodic())
+    }
+
     fn missing_keys<'py>(
         &self,
         py: Python<'py>,
@@ -615,7 +635,7 @@ impl Job {
     fn hold_model(&self, py: Python<'_>) -> PyResult<ModelHold> {
         self.with_state(py, |job, _| {
             let hold = job.hold_model()?;
-            Ok(ModelHold { version: hold.version(), hold: Local::new(Mutex::new(Some(hold))) })
+            Ok(hold.into())
         })
     }
 

@@ -36,7 +36,6 @@ pub(crate) fn argument(setting: Setting<'_>) -> Option<String> {
         | Setting::IdColumn
         | Setting::IdFile
         | Setting::ImportKeys
-        | Setting::ImportFeature
         | Setting::VectorColumns
         | Setting::EntityIds
         | Setting::FileColumns => return None,

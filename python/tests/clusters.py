@@ -247,8 +247,11 @@ class Follower(Process):
 
     def counts(self) -> list[float] | None:
         """Returns the scores of `KEYS`, or `None` if the server is not ready."""
-        keys = {"name": "key", "datatype": "INT64", "shape": [len(KEYS)], "data": list(KEYS)}
-        body = json.dumps({"inputs": [keys]}).encode()
+        return self.scores("key", "INT64", list(KEYS))
+
+    def scores(self, column: str, datatype: str, values: list[Any]) -> list[float] | None:
+        given = {"name": column, "datatype": datatype, "shape": [len(values)], "data": values}
+        body = json.dumps({"inputs": [given]}).encode()
         try:
             return _post(f"{self.address}/v2/models/{JOB}/infer", body)["outputs"][0]["data"]
         except OSError:

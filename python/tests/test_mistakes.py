@@ -373,5 +373,5 @@ def test_an_id_as_large_as_a_hash_is_not_taken_for_a_key(job, user):
         with pytest.raises(ValueError, match="hash_ids"):
             call([user])
     keys, stored = table.to_numpy()
-    assert len(keys) == 2 and (table.read(keys) == stored).all()
+    assert len(keys) == 2 and (table.read(keys, integers="keys") == stored).all()
     assert table.read(downpour.hash_ids("user", [user, 5])).shape == (2, 2)

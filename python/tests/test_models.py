@@ -175,7 +175,8 @@ def test_deepfm_sums_the_products_of_all_pairs(job, data):
     model = DeepFM(schema, dim=3, hidden=[])
     job.fit(model, data, batch_size=50)
     [batch] = downpour.Dataset(data, schema)
-    rows = [torch.tensor(job.table(name).read(batch[name])) for name in ("user", "item", "click")]
+    tables = [job.table(name) for name in ("user", "item", "click")]
+    rows = [torch.tensor(table.read(batch[table.name], integers="keys")) for table in tables]
     factors = [row[:, 1:] for row in rows]
     for index, unknown in enumerate(model.unknown.scaled().view(3, 4)):
         shares = (0.065 - rows[index].abs().amax(1, keepdim=True)) / 0.02

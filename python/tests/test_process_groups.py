@@ -767,6 +767,26 @@ def test_writes_schedulers_and_restores(ranks, name, tmp_path, wrapper):
     assert ranks.run(use_other_features, name, wrapper, tmp_path) == pytest.approx([0.01] * 2)
 
 
+def delete_during_a_step(cluster, name, mode):
+    run = Counting(cluster, name, "ddp", consistency=mode)
+    with run.job:
+        run.step(torch.arange(4))
+        run.optimizer.zero_grad()
+        run.model(torch.arange(4)).backward()
+        if run.job.is_chief:
+            run.job.table("row").delete([1])
+        dist.barrier()
+        run.optimizer.step()
+        run.counts(4)
+        dist.barrier()
+        return run.counts(4).tolist()
+
+
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_no_rank_restores_a_deleted_row(ranks, name, mode):
+    assert ranks.run(delete_during_a_step, name, mode) == [[4, 0, 4, 4]] * 2
+
+
 def train_in_bfloat16(cluster, name):
     from torch.distributed.fsdp import MixedPrecisionPolicy
 

@@ -22,6 +22,7 @@ from pathlib import Path
 import clusters
 import pandas as pd
 import pytest
+import torch
 from clusters import (
     JOB,
     KEYS,
@@ -31,6 +32,7 @@ from clusters import (
     current,
     doomed,
     export,
+    listed,
     push_late,
     run_psctl,
     steps_in_groups,
@@ -527,6 +529,47 @@ class Lifecycle(RuleBasedStateMachine):
         self.record("own", current(self.own))
         self.record("own", self.job.save())
 
+    def forget_rows(self, keys, found):
+        assert found == len(self.live.rows.keys() & keys)
+        rows = {key: count for key, count in self.live.rows.items() if key not in keys}
+        items = [key for key in self.live.items if key not in keys]
+        self.live = replace(self.live, rows=rows, items=items)
+        assert stored(self.job) == sorted(rows)
+
+    @rule(keys=some_keys)
+    def delete_rows(self, keys):
+        self.forget_rows(keys, self.job.table("t").delete(keys))
+        self.record("own", current(self.own))
+        self.record("own", self.job.save())
+
+    @rule(keys=some_keys)
+    def hold_a_push_across_a_deletion(self, keys):
+        self.counter.optimizer.zero_grad()
+        (self.counter.unused.sum() - self.counter.table(torch.as_tensor(KEYS)).sum()).backward()
+        flags = ["--integers=keys", "--yes", "-o", "json"]
+        found = json.loads(self.cluster.psctl("table", "delete", JOB, "t", *keys, *flags).stdout)
+        self.counter.optimizer.step()
+        new = set() if self.is_frozen else set(keys) - self.live.rows.keys()
+        self.count(KEYS)
+        self.forget_rows(keys, found["rows"] + len(new))
+        self.forget_checkpoints_of_this_life()
+        self.record("own", self.job.save())
+
+    @rule(keys=some_keys)
+    def purge_rows(self, keys):
+        flags = ["--integers=keys", "--yes", "-o", "json"]
+        result = self.cluster.psctl("table", "purge", JOB, "t", *keys, *flags, check=False)
+        report = json.loads(result.stdout)
+        self.forget_rows(keys, report["rows"])
+        self.record("own", report["checkpoint"])
+        kept = {entry["checkpoint"] for entry in report["kept"]}
+        assert result.returncode == bool(kept)
+        saved = self.saved["own"]
+        for name in {entry["checkpoint"] for entry in listed(self.own)} & saved.keys() - kept:
+            assert not saved[name].rows.keys() & keys
+        left = set(self.retained("own")) - set(report["removed"])
+        self.saved["own"] = {name: saved[name] for name in saved if name in left}
+
     @rule(column=st.sampled_from(["key", "sku"]))
     def declare_a_signature(self, column):
         _signature.store(self.job._native, downpour.Signature(ids={"item": column}))
@@ -803,81 +846,6 @@ def run(machine=Lifecycle, **options):
 
 def test_short_sequences_keep_the_model():
     run(max_examples=3, stateful_step_count=6, derandomize=True)
-
-
-@pytest.mark.full
-def test_evaluations_beside_training_keep_the_model():
-    """The random sequences need not have this action."""
-    machine = Lifecycle()
-    try:
-        machine.start(replicas=1, compression="on", kind=Counter, disk=False)
-        for is_evicted in (False, True):
-            machine.evaluate_beside_training(list(KEYS[:3]), is_evicted)
-            machine.everything_agrees()
-    finally:
-        machine.teardown()
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("kind", [Counter, OwningCounter])
-def test_mistakes_of_a_program_keep_the_model(kind):
-    """The random sequences need not have these actions."""
-    machine = Lifecycle()
-    keys = list(KEYS[:3])
-    actions = [
-        lambda: machine.train_in_evaluation_mode(keys),
-        lambda: machine.fail_after_training(keys, has_loader=False),
-        machine.freeze_or_unfreeze,
-        lambda: machine.train_in_evaluation_mode(keys),
-        lambda: machine.fail_after_training(keys, has_loader=True),
-        machine.kill_servers,
-    ]
-    try:
-        machine.start(replicas=1, compression="on", kind=kind, disk=False)
-        for action in actions:
-            action()
-            machine.everything_agrees()
-    finally:
-        machine.teardown()
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("replicas", [1, 2])
-def test_full_and_stopped_servers_keep_the_model(replicas):
-    """The random sequences need not have new keys for a full server."""
-    machine = LifecycleWithLimits()
-    try:
-        machine.start(replicas=replicas, compression="off", kind=Counter, disk=False)
-        machine.train_on_full_servers(list(KEYS))
-        machine.everything_agrees()
-        assert machine.stops > 0
-        for index in range(2):
-            machine.stop_one_server(index)
-            machine.everything_agrees()
-    finally:
-        machine.teardown()
-
-
-@pytest.mark.full
-def test_actions_on_rows_on_disk_keep_the_model():
-    """The random sequences need not have enough rows to fill a segment."""
-    machine = Lifecycle()
-    actions = [
-        machine.average_stale_steps,
-        lambda: machine.restore("own", age=0),
-        lambda: machine.import_rows(list(KEYS[:5]), 7),
-        lambda: machine.stop_servers(together=False),
-    ]
-    try:
-        machine.start(replicas=2, compression="on", kind=Counter, disk=True)
-        for action in actions:
-            machine.train_and_save("own", full=False)
-            machine.train(KEYS)
-            wait_until(lambda: machine.cluster.metric("cold_rows") > 0)
-            action()
-            machine.everything_agrees()
-    finally:
-        machine.teardown()
 
 
 @pytest.mark.full

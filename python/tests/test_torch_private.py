@@ -164,6 +164,7 @@ def test_view_knows_its_base():
     base = torch.ones(0)
     assert _torch_private.is_view_of(base[None][None], base)
     assert not _torch_private.is_view_of(base.clone()[None], base)
+    assert _torch_private.viewed(base[None][None]) is _torch_private.viewed(base) is base
 
 
 def test_checkpointing_differs_from_evaluation():

@@ -373,7 +373,7 @@ def test_layers_that_cannot_be_kept_lead_to_a_warm_start(cluster, stored):
     assert old.keys() == new.keys() and all(np.array_equal(old[key], new[key]) for key in old)
     with cluster.job("next", warm_start=stored.checkpoints / "history") as job:
         attach(job, MODELS["history"]())
-        assert np.array_equal(job.table("item").read(rows[0]), rows[1])
+        assert np.array_equal(job.table("item").read(rows[0], integers="keys"), rows[1])
 
 
 @pytest.mark.parametrize("version", [1])

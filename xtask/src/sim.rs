@@ -61,6 +61,8 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("install-stale-row", 9),
     ("snapshot-misses-spilled-row", 10),
     ("ignore-row-checksum", 31),
+    ("revive-deleted-rows", 1),
+    ("forget-deletions", 1),
 ];
 const SEARCH_SEEDS: &str = "1..101";
 /// The prefix of failures in which a process was killed or did not start. These do not count as

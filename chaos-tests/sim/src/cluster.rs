@@ -21,8 +21,8 @@ pub(crate) const COORDINATORS: [&str; 3] = ["c1", "c2", "c3"];
 pub(crate) const SERVERS: [&str; 3] = ["s1", "s2", "s3"];
 /// Host names of the probe clients. The monitor and [`OTHERS`] are the remaining clients.
 pub(crate) const PROBES: [&str; 2] = ["p0", "p1"];
-pub(crate) const OTHERS: [&str; 6] =
-    ["trainer", "tuner", "reader", "records", "lifecycle", "zombie"];
+pub(crate) const OTHERS: [&str; 7] =
+    ["trainer", "tuner", "deleter", "reader", "records", "lifecycle", "zombie"];
 /// The job that the faults aim at.
 pub(crate) const JOB: &str = "probe";
 pub(crate) const SHARDS: u32 = 4;

@@ -3,6 +3,7 @@
 pub(crate) mod acknowledged;
 pub(crate) mod checkpoints;
 pub(crate) mod coordinators;
+pub(crate) mod deletions;
 pub(crate) mod disks;
 pub(crate) mod epochs;
 pub(crate) mod handover;

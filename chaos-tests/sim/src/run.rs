@@ -16,8 +16,8 @@ use turmoil::{Builder, Sim};
 use crate::cluster::{self, PROBES, SERVERS};
 use crate::inject::Injector;
 use crate::invariants::{
-    acknowledged, coordinators, disks, epochs, handover, isolated, lifecycle, min_in_sync, moves,
-    ramp, records, replicas, reshard, rounds, slow, tasks,
+    acknowledged, coordinators, deletions, disks, epochs, handover, isolated, lifecycle,
+    min_in_sync, moves, ramp, records, replicas, reshard, rounds, slow, tasks,
 };
 use crate::options::{Format, Run};
 use crate::report::{self, DiskEvents, Events, Outcome};
@@ -104,6 +104,7 @@ fn simulate(run: Run) -> Outcome {
     }
     sim.client("trainer", clients::trainer(Rc::clone(&shared)));
     sim.client("tuner", tuner::run(Rc::clone(&shared)));
+    sim.client("deleter", deletions::run(Rc::clone(&shared)));
     sim.client("reader", tasks::run(Rc::clone(&shared)));
     sim.client("records", records::run(Rc::clone(&shared)));
     let lives = lifecycle::run(Rc::clone(&shared));
@@ -209,8 +210,8 @@ fn drive(sim: &mut Sim<'_>, shared: &Shared, injector: &mut Injector) -> turmoil
                 && settled
                 && observed.requested_at > phase_start + IDLE_TIME
         };
-        // The probes, the trainer and the tuner.
-        let clients = PROBES.len() as u32 + 2;
+        // The probes, the trainer, the tuner and the deleter.
+        let clients = PROBES.len() as u32 + 3;
         let next = match phase {
             // The job of `records` joins too, but need not become quiet.
             Phase::Start if full && shared.joined.get() == clients + 1 => {

@@ -15,6 +15,8 @@
 //! fresh start. The ownership records define the [`history`] from which a resume or a model server
 //! takes its model.
 //!
+//! A [`purge`] removes the checkpoints that have deleted rows.
+//!
 //! [`migration`] lifts the files of earlier releases to today's format.
 //!
 //! This crate does not depend on servers or coordinators, which decide when to take a checkpoint
@@ -37,6 +39,7 @@ pub mod migration;
 pub mod name;
 pub mod ownership;
 mod progress;
+pub mod purge;
 pub mod read;
 pub mod reference;
 pub mod repository;

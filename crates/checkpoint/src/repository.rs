@@ -816,7 +816,7 @@ impl Repository {
         Ok((object, entry.bytes))
     }
 
-    fn checkpoint_dir(&self, job: &str, name: &CheckpointName) -> Result<String, Error> {
+    pub(crate) fn checkpoint_dir(&self, job: &str, name: &CheckpointName) -> Result<String, Error> {
         Ok(format!("{}/{name}", self.job_dir(job)?))
     }
 

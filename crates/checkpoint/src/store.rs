@@ -247,7 +247,11 @@ impl Store {
     ///
     /// # Errors
     /// Fails if a store operation fails.
-    pub async fn delete_files(&self, dir: &str, is_own: fn(&str) -> bool) -> Result<(), Error> {
+    pub async fn delete_files(
+        &self,
+        dir: &str,
+        is_own: impl Fn(&str) -> bool + Send + Sync + 'static,
+    ) -> Result<(), Error> {
         let files = match &self.backend {
             Backend::Directory(files) => {
                 let path = files.path_to_filesystem(&self.path(dir).await?);
@@ -263,7 +267,11 @@ impl Store {
     }
 
     /// Returns the number of deleted objects.
-    async fn delete_objects(&self, dir: &str, is_own: fn(&str) -> bool) -> Result<usize, Error> {
+    async fn delete_objects(
+        &self,
+        dir: &str,
+        is_own: impl Fn(&str) -> bool,
+    ) -> Result<usize, Error> {
         let names = self.list_sizes(dir).await?.into_keys().filter(|name| is_own(name));
         let folder = self.path(dir).await?;
         let paths: Vec<_> = names.map(|name| Ok(folder.clone().join(name))).collect();
@@ -326,7 +334,7 @@ impl Store {
 
 /// Implements [`Store::delete_files`] for a directory, and removes it if it is then empty. Returns
 /// the number of deleted files. [`LocalFileSystem`] neither lists nor deletes staging files.
-fn delete_local_files(dir: &std::path::Path, is_own: fn(&str) -> bool) -> io::Result<usize> {
+fn delete_local_files(dir: &std::path::Path, is_own: impl Fn(&str) -> bool) -> io::Result<usize> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
         entries => entries?,
@@ -335,7 +343,7 @@ fn delete_local_files(dir: &std::path::Path, is_own: fn(&str) -> bool) -> io::Re
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
-        if !name.to_str().map(upload::final_name).is_some_and(is_own) || entry.path().is_dir() {
+        if !name.to_str().map(upload::final_name).is_some_and(&is_own) || entry.path().is_dir() {
             continue;
         }
         match fs::remove_file(entry.path()) {

@@ -84,8 +84,6 @@ pub enum Setting<'a> {
     IdFile,
     /// Importing keys in place of IDs.
     ImportKeys,
-    /// The feature that hashes an import's IDs.
-    ImportFeature,
     /// The columns of an import's vectors.
     VectorColumns,
     /// The ID columns of the users and items of a recommendation.
@@ -144,7 +142,6 @@ impl Setting<'_> {
             Self::IdColumn => "`VectorFiles::id_column`",
             Self::IdFile => "`VectorFiles::id_file`",
             Self::ImportKeys => "`ImportOptions::keys`",
-            Self::ImportFeature => "`ImportOptions::feature`",
             Self::VectorColumns => "`VectorFiles::columns`",
             Self::EntityIds => "`Side::id`",
             Self::FileColumns => "`FileSpec::columns`",

@@ -1,9 +1,11 @@
 //! [`Job`], a thin face over the parts that own a job's state in this process.
 
 mod hold;
+mod ids;
 mod import;
 mod program;
 mod progress;
+mod rows;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +33,9 @@ use crate::variables::{Optimizers, Variables};
 use crate::warnings::Warnings;
 use crate::{Error, Result};
 pub use hold::ModelHold;
+pub use ids::{Integers, KeyRule};
 pub use import::{Import, ImportOptions};
+pub use rows::{ProfiledKeys, RowInfo};
 
 /// Time allowed for the last pushes after a stop signal. Keeps the whole shutdown within the
 /// Kubernetes grace period.

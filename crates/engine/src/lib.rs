@@ -92,12 +92,12 @@ pub use downpour_core::model::row_format::RowFormat;
 pub use downpour_core::model::storage::{Age, Eviction, Storage};
 pub use downpour_data::stream::{Start, StreamOptions};
 pub use downpour_data::{CheckOptions, DataCheck, LabelUse};
-pub use downpour_data::{Dataset, VectorFiles};
+pub use downpour_data::{Dataset, IdFiles, VectorFiles};
 pub use downpour_features::{Encoded, FileSpec, Pooling, Schema};
 pub use downpour_model::ModelSpec;
 pub use downpour_model::signature::{self, OutputKind, Signature};
 pub use error::{Error, NonFinite, Result};
-pub use job::{Import, ImportOptions, Job, ModelHold};
+pub use job::{Import, ImportOptions, Integers, Job, KeyRule, ModelHold, ProfiledKeys, RowInfo};
 pub use lifecycle::{
     Alignment, CheckpointId, Checkpointer, DenseLayout, JobBuilder, ModelVersion, Piece,
     SavedModel, SavedVariable, SourceLayout, VariableShape,

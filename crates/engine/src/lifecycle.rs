@@ -12,7 +12,7 @@ mod saved;
 mod temporary;
 mod warm_start;
 
-pub(crate) use best::{BestModel, record_import};
+pub(crate) use best::{BestModel, record_row_change};
 pub use builder::JobBuilder;
 pub(crate) use builder::Joined;
 pub use checkpoints::Checkpointer;

@@ -467,6 +467,15 @@ impl Histogram {
         own.unwrap_or_else(|| self.keys.len() + mix64(key) as usize % RARE_KEY_BINS)
     }
 
+    /// Moves the keys that are `gone` from their own bins to those of the rare keys.
+    fn forget(&mut self, gone: impl Fn(u64) -> bool) {
+        while let Some(at) = self.keys.iter().position(|&key| gone(key)) {
+            let (key, count) = (self.keys.remove(at), self.counts.remove(at));
+            let bin = self.key_bin(key);
+            self.counts[bin] += count;
+        }
+    }
+
     /// Compares this histogram of `profile` with number `index` of `tally`.
     fn drift(&self, profile: &Profile, tally: &Tally, index: usize) -> Drift {
         let trained = profile.rows;

@@ -127,7 +127,7 @@ pub static LIST_LENGTH: Property<f64> = Property::plain("list-length");
 /// What a program that runs again is checked against: the settings of the latest loop that had
 /// work, the runs in which workers have stepped a scheduler, and those that other data displaced.
 pub static LOOP_RECORDS: Property<BTreeMap<String, String>> = Property::json("loop-records");
-/// The time of the last import of rows, in microseconds since the Unix epoch.
+/// The time of the last import or deletion of rows, in microseconds since the Unix epoch.
 pub static LAST_IMPORT: Property<u64> = Property::plain("last-import");
 
 /// A property whose text stands for a `T`.

@@ -12,7 +12,6 @@ pub(crate) fn flag(setting: Setting<'_>) -> Option<String> {
         Setting::IdColumn => "--id-column",
         Setting::IdFile => "--ids",
         Setting::ImportKeys => "--keys",
-        Setting::ImportFeature => "--feature",
         Setting::VectorColumns | Setting::FileColumns => "--columns",
         Setting::EntityIds => "--user-id or --item-id",
         Setting::KafkaProperties => "--kafka-property",

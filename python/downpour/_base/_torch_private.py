@@ -102,6 +102,11 @@ def profiled(name: str) -> AbstractContextManager[object]:
     return record_function(name) if torch._C._autograd._profiler_enabled() else nullcontext()
 
 
+def viewed(tensor: Tensor) -> Tensor:
+    """Returns the tensor that `tensor` is a view of, or else `tensor`. No public name gives it."""
+    return tensor if tensor._base is None else tensor._base
+
+
 def is_view_of(view: Tensor, base: object) -> bool:
     """Returns whether `view` was made from `base`. Addresses cannot tell that of empty tensors."""
     return view._base is base

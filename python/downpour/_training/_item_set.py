@@ -17,6 +17,7 @@ from downpour.data._batch import Batch
 from downpour.data._inputs import Indices, Inputs, Lists, chosen_rows, find, last_rows
 from downpour.data._item_side import IS_CUT, SPARE_KEYS, ItemSide
 from downpour.data._keys import Keys
+from downpour.errors import ClusterError
 
 _log = logging.getLogger("downpour")
 
@@ -99,6 +100,9 @@ class SharedItems:
         self._steps_since_read = 0
         self._occurrences_since_read = 0.0
         self._has_warned = False
+        #: The job's revision and its last change of rows, when they were last compared.
+        self._revision = 0
+        self._row_change: int | None = None
 
     def _find_inputs_table(self) -> None:
         self._inputs_table = _migration.inputs_table(self._session, self._inputs_name, self.side)
@@ -168,7 +172,22 @@ class SharedItems:
         """Makes the next use read the set again."""
         self._snapshot = None
 
+    def _forget_after_deletion(self) -> None:
+        """A deleted item that the copy still has would be drawn, and so get a row again."""
+        native = self._session.native
+        if (revision := native.revision()) == self._revision:
+            return
+        self._revision = revision
+        try:
+            row_change = native.last_row_change()
+        except ClusterError:
+            row_change = -revision
+        if row_change != self._row_change:
+            self._row_change = row_change
+            self.forget()
+
     def _current(self) -> Snapshot:
+        self._forget_after_deletion()
         if self._snapshot is None:
             self._snapshot = self.read()
             self._steps_since_read = 0

@@ -567,7 +567,7 @@ class AttachedModel:
         key = self._untrained_padding(module)
         if not isinstance(module, Embedding) or key is None or key not in rows.keys:
             return False
-        return bool(Table(self.session, module.name).read([module.padding_idx]).any())
+        return bool(Table(self.session, module.name).read([key], integers="keys").any())
 
     def _uploads(self) -> dict[str, InitialRows]:
         """Returns the initial rows of the tables that the job has yet to fill."""

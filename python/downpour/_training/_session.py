@@ -139,6 +139,7 @@ class Session:
         self._rejected_keys: RejectedKeys | None = None
         #: The value of `pushes` when the rejected keys were last counted.
         self._counted_pushes = 0
+        self._is_in_group = False
         self.saves = Saves(checkpoints)
         self.key_kinds = KeyKinds()
         for feature in schema.features if (schema := self.schema) else ():
@@ -174,10 +175,12 @@ class Session:
     def join_group(self, is_leader: bool) -> _native.Group:
         """Makes this worker a rank of a process group, whose steps carry no dense variables."""
         self.saves.is_left_to_leader = not is_leader
+        self._is_in_group = True
         return _native.Group(self.native)
 
     def leave_group(self) -> None:
         self.saves.is_left_to_leader = False
+        self._is_in_group = False
         _native.Group.leave(self.native)
 
     def lead_loops(self, leads: bool = True) -> None:
@@ -329,6 +332,14 @@ class Session:
         self.saves.note_update()
         write = self.native.update_rows if keep_state else self.native.write_rows
         write(table, keys, rows)
+
+    def delete_rows(self, table: str, keys: Keys) -> int:
+        self.saves.note_update()
+        rows = self.native.delete_rows(table, keys)
+        # Without a loop, nothing else may save the job, and a restore would bring the rows back.
+        if self.iteration is None and not self._is_in_group:
+            self.native.save_periodic()
+        return rows
 
     def _note_push(self) -> None:
         self.pushes += 1

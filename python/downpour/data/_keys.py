@@ -13,7 +13,7 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 
 from downpour import _native
-from downpour._base import _check
+from downpour._base import _check, _torch_private
 
 Keys = NDArray[np.int64]
 
@@ -26,6 +26,9 @@ _PROBED_MAX = 256
 
 #: The tables for which this process has called `hash_ids`. An export must hash their IDs too.
 HASHED_TABLES: set[str] = set()
+#: The attribute in which a result of `hash_ids` has its table. A subclass would slow every
+#: operation on the keys, and would pass the mark on to their sums.
+_MARK = "downpour_table"
 
 
 def _encode(item: object, argument: str) -> bytes:
@@ -36,14 +39,17 @@ def _encode(item: object, argument: str) -> bytes:
     return item.encode() if isinstance(item, str) else bytes(item or b"")
 
 
-def _hash(table: str, items: list[Any], argument: str) -> Keys:
+def _encode_all(items: list[Any], argument: str) -> list[bytes]:
     try:
         # The usual input has only strings, for which this is several times faster.
-        encoded = list(map(str.encode, items))
+        return list(map(str.encode, items))
     except TypeError:
-        encoded = [_encode(item, argument) for item in items]
+        return [_encode(item, argument) for item in items]
+
+
+def _hash(table: str, items: list[Any], argument: str) -> Keys:
     try:
-        return _native.hash(table, encoded)
+        return _native.hash(table, _encode_all(items, argument))
     except ValueError as error:
         raise ValueError(f"{argument}: {error}") from None
 
@@ -147,7 +153,8 @@ def hash_ids(table: str, ids: Ids, *, encoding: int | None = None) -> torch.Tens
         encoding: The version of the rules (docs/reference/schema.md). If given, it must be 2.
 
     Returns:
-        An `int64` tensor with the shape of `ids`, on its device if it is a tensor.
+        An `int64` tensor with the shape of `ids`, on its device if it is a tensor. It and its
+        slices are marked as keys, so the methods of a `Table` need not be told what they are.
     """
     _check.instance("table", table, str)
     if encoding not in (None, _native.ENCODING):
@@ -155,13 +162,39 @@ def hash_ids(table: str, ids: Ids, *, encoding: int | None = None) -> torch.Tens
             f"encoding {encoding!r} is not supported: this version of Downpour reads only encoding "
             f"{_native.ENCODING}; omit `encoding`"
         )
-    array = _array(ids, "ids", "iuUSOTbfM")
+    array = id_array(ids)
+    keys = torch.from_numpy(_hash(table, _texts(array), "ids").reshape(array.shape))
+    HASHED_TABLES.add(table)
+    keys = keys.to(ids.device) if isinstance(ids, torch.Tensor) else keys
+    setattr(keys, _MARK, table)
+    return keys
+
+
+def hashed_for(ids: Ids) -> str | None:
+    """Returns the table for which `hash_ids` has made this tensor, or the base of this view."""
+    if not isinstance(ids, torch.Tensor) or ids.dtype != torch.int64:
+        return None
+    return getattr(_torch_private.viewed(ids), _MARK, None)
+
+
+def id_array(ids: Ids) -> NDArray[np.generic]:
+    """Returns values of any type that a schema reads as IDs."""
+    return _array(ids, "ids", "iuUSOTbfM")
+
+
+def _texts(array: NDArray[np.generic]) -> list[str | bytes | None]:
     # `tolist` would lose the size of a float and the unit of a time.
     values = array.ravel() if array.dtype.kind in "fM" else array.ravel().tolist()
-    items = list(map(str if array.dtype.kind in "iu" else _as_text, values))
-    keys = torch.from_numpy(_hash(table, items, "ids").reshape(array.shape))
-    HASHED_TABLES.add(table)
-    return keys.to(ids.device) if isinstance(ids, torch.Tensor) else keys
+    return list(map(str if array.dtype.kind in "iu" else _as_text, values))
+
+
+def keys_by_rule(rule: _native.KeyRule, array: NDArray[np.generic]) -> Keys:
+    """Returns the keys that training gives the IDs of an `id_array`, in its shape."""
+    texts = _encode_all(_texts(array), "ids")
+    try:
+        return rule.keys(texts).reshape(array.shape)
+    except ValueError as error:
+        raise ValueError(f"ids: {error}") from None
 
 
 def checked_rows(keys: Keys, rows: ArrayLike, dim: int, argument: str) -> NDArray[np.float32]:
@@ -193,6 +226,9 @@ class KeyKinds:
     def __init__(self) -> None:
         self._hashed: set[str] = set()
         self._plain: set[str] = set()
+
+    def is_hashed(self, table: str) -> bool:
+        return table in self._hashed
 
     def add_hashed(self, table: str) -> None:
         if table in self._plain:
@@ -234,7 +270,7 @@ class KeyKinds:
         Args:
             missing: Returns those of the distinct keys that have no row in a table.
         """
-        if table not in self._hashed:
+        if not self.is_hashed(table):
             return
         probed = np.unique(keys[:: len(keys) // _PROBED_MAX + 1])
         if len(absent := missing(table, probed[probed != _native.PADDING])):

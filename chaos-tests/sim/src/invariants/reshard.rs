@@ -1,8 +1,9 @@
 //! A job that gets other shards keeps every acknowledged push, and applies none twice
 //! (docs/internals/protocol.md 8.16).
 //!
-//! A worker and an operator push while their job is resharded twice. Only the worker stops at the
-//! barrier. A fault may end a round early, but one must complete after the faults.
+//! A worker and an operator push while their job is resharded twice, and another worker deletes
+//! rows. Only the workers stop at the barrier. A fault may end a round early, but one must complete
+//! after the faults.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -19,6 +20,7 @@ use downpour_core::model::spec::{DenseSpec, JobSpec, Shape, VariableSpec};
 use tokio::time::{sleep, timeout};
 use tokio::try_join;
 
+use super::deletions::Deleter;
 use super::operator::reshard;
 use crate::clients::RETRY_DELAY;
 use crate::cluster;
@@ -100,8 +102,14 @@ impl Round<'_> {
     }
 
     async fn push_and_reshard(&self, worker: &Session) -> Result<()> {
-        let (steps, tally, ()) =
-            try_join!(self.train(worker), self.operate(), self.reshard_twice(worker.job()))?;
+        let mut deleter = Deleter::join(&Job::Existing(self.job.clone()), self.rng(3)).await?;
+        let deleting = deleter.repeat(self.shared, || self.is_over.get());
+        let (steps, tally, (), ()) = try_join!(
+            self.train(worker),
+            self.operate(),
+            deleting,
+            self.reshard_twice(worker.job())
+        )?;
         let Tally { acknowledged, unknown } = tally;
         let counts = read(worker, OPERATOR_KEYS, None).await?;
         self.check("the operator's rows", &counts, acknowledged, unknown).await?;

@@ -2,6 +2,7 @@
 
 mod files;
 mod history;
+mod purge;
 mod python;
 mod s3;
 mod support;

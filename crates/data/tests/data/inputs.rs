@@ -83,6 +83,27 @@ fn profile(schema: &Schema) -> InputProfile {
 }
 
 #[test]
+fn profile_forgets_keys_and_keeps_their_counts() {
+    let schema = schema("");
+    let period = period(&schema, 0, |event| event.coupon = event.coupon.map(|coupon| coupon % 3));
+    let mut profile = InputProfile::new(&schema, &period, SystemTime::UNIX_EPOCH);
+    let features = ["coupon".to_owned()];
+    let count = |profile: &InputProfile| {
+        let stored = serde_json::to_value(profile).unwrap();
+        let histograms = stored["profile"]["features"].as_array().unwrap();
+        let own = histograms.iter().find(|histogram| histogram["name"] == "coupon").unwrap();
+        let counts = own["counts"].as_array().unwrap().iter().map(|count| count.as_u64().unwrap());
+        (own.get("keys").is_some(), counts.sum::<u64>())
+    };
+    let (has_bins, before) = count(&profile);
+    assert!(has_bins);
+    assert!(profile.forget(&features, |_| true));
+    assert_eq!(count(&profile), (false, before));
+    assert!(!profile.forget(&features, |_| true));
+    assert!(profile.forget(&["item".into()], |_| true));
+}
+
+#[test]
 fn each_kind_of_change_gives_one_warning_with_both_figures() {
     let schema = schema("");
     let profile = profile(&schema);

@@ -9,6 +9,7 @@ mod formats;
 mod forms;
 mod generate;
 mod hash;
+mod ids;
 mod inputs;
 mod lists;
 mod malformed_input;

@@ -4,14 +4,13 @@ use downpour_client::Content;
 use downpour_core::protocol::claims::Work;
 use downpour_core::setting::Setting;
 use downpour_data::{VectorFiles, VectorTarget};
-use downpour_features::{Columns, Source};
+use downpour_features::Columns;
 use downpour_model::ModelSpec;
 
-use super::Job;
+use super::{Job, KeyRule};
 use crate::connection::ReportProgress;
-use crate::lifecycle::record_import;
+use crate::lifecycle::record_row_change;
 use crate::spec::TableHandle;
-use crate::variables::dim_of;
 use crate::{Error, Result};
 
 /// Number of floats that an import collects before it sends them.
@@ -55,31 +54,14 @@ fn hashing(model: &ModelSpec, table: &str, feature: Option<&str>) -> Result<Vect
             Setting::ImportKeys
         ))
     })?;
-    let features = schema.features().iter().filter(|candidate| {
-        candidate.table == table && feature.is_none_or(|name| candidate.name == name)
-    });
-    let (id_columns, salts): (Vec<String>, Vec<_>) = features
-        .filter_map(|feature| match &feature.source {
-            Source::Column { column, hash, .. } => Some((column.clone(), hash.clone())),
-            Source::Bucket { .. } | Source::Cross { .. } => None,
-        })
-        .unzip();
-    match salts.first() {
-        None => Err(refuse(&format!(
-            "no such [[key]] feature uses it; import keys with {}",
-            Setting::ImportKeys
-        ))),
-        Some(salt) if salts.iter().all(|other| other == salt) => Ok(VectorTarget {
-            salt: salt.clone(),
-            missing: schema.missing_in(&id_columns[0]).to_vec(),
-            id_columns,
-            width: 0,
-        }),
-        Some(_) => Err(refuse(&format!(
-            "its features hash IDs differently; choose one with {}",
-            Setting::ImportFeature
-        ))),
-    }
+    let rule = KeyRule::new(Some(schema), table, feature);
+    let id_columns = rule.columns();
+    let Some(first) = id_columns.first() else {
+        let keys = Setting::ImportKeys;
+        return Err(refuse(&format!("no such [[key]] feature uses it; import keys with {keys}")));
+    };
+    let salt = rule.salt().map_err(Error::usage)?.cloned();
+    Ok(VectorTarget { salt, missing: schema.missing_in(first).to_vec(), id_columns, width: 0 })
 }
 
 impl Import {
@@ -90,16 +72,7 @@ impl Import {
         mut options: ImportOptions,
         progress: impl FnMut(u64),
     ) -> Result<Self> {
-        let state = job.session().state();
-        let handle = job.existing_table(table).map_err(|_| {
-            let tables = state.view.variables.iter().filter(|variable| dim_of(&variable.spec) > 0);
-            let tables: Vec<&str> = tables.map(|variable| variable.spec.name.as_str()).collect();
-            Error::usage(format!(
-                "job {:?} has no table {table:?}; its tables are: {}",
-                state.view.spec.name,
-                tables.join(", ")
-            ))
-        })?;
+        let (handle, _) = job.listed_table(table)?;
         // A warm start that ends later would overwrite the imported rows.
         job.finish_warm_start()?;
         let model = job.model_record().model()?;
@@ -142,7 +115,7 @@ impl Import {
     pub fn run(&self, mut progress: impl FnMut(u64)) -> Result<()> {
         let work = Work::Import(self.table.name().into());
         self.job.connection().carry_out(work, |_, report| self.write(report, &mut progress))?;
-        record_import(self.job.connection())
+        record_row_change(self.job.connection(), "import")
     }
 
     fn write(&self, report: ReportProgress<'_>, mut progress: impl FnMut(u64)) -> Result<()> {

@@ -123,7 +123,7 @@ impl BestModel {
         })
     }
 
-    /// Returns a value that changes with every import. A best model from before it lacks the rows.
+    /// Returns a value that changes with every import and deletion. An earlier best model lacks it.
     pub(crate) fn last_import(&self) -> Result<Option<u64>> {
         self.connection().properties().despite_stop().get(LAST_IMPORT)
     }
@@ -168,8 +168,8 @@ impl BestModel {
     }
 }
 
-/// Makes the next validation forget the best model, which lacks the imported rows.
-pub(crate) fn record_import(connection: &Connection) -> Result<()> {
+/// Makes the next validation forget the best model, which lacks a `change`, such as an import.
+pub(crate) fn record_row_change(connection: &Connection, change: &str) -> Result<()> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     connection.properties().despite_stop().set(LAST_IMPORT, Some(&(now.as_micros() as u64)))?;
     let name = connection.job_name();
@@ -177,11 +177,10 @@ pub(crate) fn record_import(connection: &Connection) -> Result<()> {
         .cluster()
         .block_on(status::fetch(connection.cluster().coordinators(), &name))??;
     if status.as_ref().is_some_and(is_due) {
-        return Err(Error::usage(
-            "training has ended and the job is returning to its best model, which discards the \
-             imported rows; let the training command finish or run it again, and then repeat the \
-             import",
-        ));
+        return Err(Error::usage(format!(
+            "training has ended and the job is returning to its best model, which undoes the \
+             {change}; let the training command finish or run it again, and then repeat the {change}"
+        )));
     }
     Ok(())
 }

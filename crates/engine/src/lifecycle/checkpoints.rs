@@ -205,7 +205,10 @@ impl Checkpointer {
     }
 
     /// Takes a checkpoint if the job has periodic ones, and returns its name.
-    pub(crate) fn save_periodic(&self) -> crate::Result<Option<String>> {
+    ///
+    /// # Errors
+    /// Fails as [`Checkpointer::save`] does.
+    pub fn save_periodic(&self) -> crate::Result<Option<String>> {
         let Some(uri) = self.periodic_location()? else { return Ok(None) };
         let cluster = self.connection.cluster();
         let job = self.connection.session().job();

@@ -280,7 +280,7 @@ pub(super) struct Observed {
     /// The steps of all workers together, if [`Validation::patience_steps`] needs them.
     pub(super) steps: u64,
     pub(super) epoch: u64,
-    /// Changes with every import.
+    /// Changes with every import and deletion.
     pub(super) import: Option<u64>,
     pub(super) rates: Rates,
 }
@@ -399,7 +399,7 @@ impl State {
             {
                 Some("the validation data has changed")
             }
-            () if self.import != import => Some("rows have been imported since"),
+            () if self.import != import => Some("rows have been imported or deleted since"),
             () => None,
         });
         self.best.take_if(|_| forgot_best.is_some());

@@ -91,6 +91,19 @@ impl InputProfile {
         now.duration_since(self.created).is_ok_and(|age| age > Self::LIFETIME)
     }
 
+    /// Removes the keys that are `gone` from the named features. Returns true if there were any.
+    pub fn forget(&mut self, features: &[String], gone: impl Fn(u64) -> bool) -> bool {
+        let mut was_found = false;
+        for (histogram, known) in self.profile.features.iter_mut().zip(&mut self.known_keys) {
+            if features.contains(&histogram.name) {
+                was_found |= histogram.keys.iter().chain(&*known).any(|&key| gone(key));
+                histogram.forget(&gone);
+                known.retain(|&key| !gone(key));
+            }
+        }
+        was_found
+    }
+
     fn report(&self, period: &Period) -> Report {
         let features = self.known_keys.iter().zip(&period.rows.features);
         let lookups = Vec::from_iter(features.map(|(known, new)| look_up(known, &new.keys)));

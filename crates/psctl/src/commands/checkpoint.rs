@@ -26,7 +26,7 @@ mod schedule;
 mod subject;
 mod verify;
 
-pub(super) use create::take_checkpoint;
+pub(super) use create::{CHECKPOINT_TIMEOUT, take_checkpoint};
 pub(super) use subject::Subject;
 
 #[derive(Debug, clap::Subcommand)]
@@ -181,7 +181,7 @@ pub(super) async fn find_served(
     Ok((repository, served))
 }
 
-async fn open(location: &Location) -> anyhow::Result<Repository> {
+pub(super) async fn open(location: &Location) -> anyhow::Result<Repository> {
     Ok(Repository::new(Store::connect(location.uri(), Access::Read).await?))
 }
 

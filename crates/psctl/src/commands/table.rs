@@ -1,9 +1,13 @@
 //! `psctl table`
 
+mod delete;
+mod inspect;
+mod purge;
+mod selection;
 mod storage;
 
 use anyhow::Context as _;
-use downpour_engine::{CancellationToken, Cluster, ImportOptions, OptimizerSpec, VectorFiles};
+use downpour_engine::{CancellationToken, Cluster, ImportOptions, Job, OptimizerSpec, VectorFiles};
 use serde::Serialize;
 
 use super::job;
@@ -19,6 +23,12 @@ pub(crate) enum Command {
     Set(storage::SetArgs),
     /// Load pre-trained vectors into a table, by ID
     Import(ImportArgs),
+    /// Show whether IDs have rows, with their norms, last updates and counts
+    Inspect(inspect::Args),
+    /// Delete the rows of IDs from a job
+    Delete(delete::Args),
+    /// Delete the rows of IDs from a job, and remove the checkpoints that have them
+    Purge(purge::Args),
 }
 
 #[derive(Debug, clap::Args)]
@@ -92,14 +102,15 @@ impl Command {
         let args = match self {
             Self::List(args) => return storage::list(args, format).await,
             Self::Set(args) => return storage::set(args, format).await,
+            Self::Inspect(args) => return inspect::run(args, format).await,
+            Self::Delete(args) => return delete::run(args, format).await,
+            Self::Purge(args) => return Box::pin(purge::run(args, format)).await,
             Self::Import(args) => args,
         };
         job::find(&args.connection.cluster().await?, &args.job).inspect_err(|_| {
             print_status!("`downpour-worker init` creates a job without training it");
         })?;
-        // The engine blocks, and has a runtime of its own.
-        let imported = std::thread::spawn(move || import(args, format)).join();
-        let imported = imported.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        let imported = with_engine(|| import(args, format))?;
         output::properties(format, &imported, |imported| {
             let rows = if imported.dry_run { "Rows to import" } else { "Rows imported" };
             vec![
@@ -113,14 +124,22 @@ impl Command {
     }
 }
 
+/// Runs `work` on another thread, because the engine blocks and has a runtime of its own.
+fn with_engine<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let result = std::thread::scope(|scope| scope.spawn(work).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Joins a job without training it.
+fn open(connection: &Connection, job: &str, worker: &str) -> anyhow::Result<Job> {
+    let stop = CancellationToken::new();
+    let cluster = Cluster::connect_timeout(&connection.coordinators, connection.timeout, stop)?;
+    Ok(cluster.job(job).existing().evaluator().worker_name(worker).open()?)
+}
+
 fn import(args: ImportArgs, format: Format) -> anyhow::Result<Imported> {
     let ImportArgs { job: name, table, connection, dry_run, .. } = args;
-    let cluster = Cluster::connect_timeout(
-        &connection.coordinators,
-        connection.timeout,
-        CancellationToken::new(),
-    )?;
-    let job = cluster.job(&name).existing().evaluator().worker_name("import").open()?;
+    let job = open(&connection, &name, "import")?;
     let files = VectorFiles {
         paths: args.from,
         id_column: args.id_column,

@@ -37,7 +37,6 @@ pub(crate) fn key(setting: Setting<'_>) -> Option<String> {
         | Setting::IdColumn
         | Setting::IdFile
         | Setting::ImportKeys
-        | Setting::ImportFeature
         | Setting::VectorColumns
         | Setting::EntityIds
         | Setting::FileColumns => return None,

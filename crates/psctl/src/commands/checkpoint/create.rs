@@ -17,7 +17,7 @@ use crate::output::{self, Format, bytes, plural};
 use crate::progress::Progress;
 
 /// Default timeout for a checkpoint to complete.
-pub(super) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+pub(crate) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Default limit on how long workers wait at a checkpoint barrier.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 

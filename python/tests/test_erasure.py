@@ -1,0 +1,256 @@
+"""Erases users from a job, its checkpoints and its model servers, and searches for their keys."""
+
+import json
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from clusters import JOB, Cluster, Follower, listed, new_address, run_psctl, wait_until
+from support import stored
+
+import downpour
+
+DIM = 128
+SCHEMA = {"dim": DIM, "key": [{"column": "user"}]}
+
+
+class Visits(torch.nn.Module):
+    """A model whose score for a user is the number of times that the user was trained."""
+
+    def __init__(self, job):
+        super().__init__()
+        self.job = job
+        self.table = downpour.nn.Embedding("user", DIM, init=downpour.init.Constant(0.0))
+        self.unused = torch.nn.Parameter(torch.zeros(1))
+        self.optimizer = job.optimizer(self, sparse=downpour.optim.SGD(lr=1.0))
+
+    def forward(self, batch):
+        return self.table(batch["user"]).mean(1)
+
+    def learn(self, data, size=1024, after_step=lambda number: None, **options):
+        for number, batch in enumerate(self.job.loader(data, SCHEMA, size, **options)):
+            self.optimizer.zero_grad()
+            (self.unused.sum() - self.table(batch["user"]).sum()).backward()
+            self.optimizer.step()
+            after_step(number)
+
+    def learn_and_save(self, *arguments):
+        """Takes the automatic checkpoint that the end of a program takes."""
+        self.learn(*arguments)
+        self.job._native.save_periodic()
+
+
+def keys_of(users):
+    return np.sort(downpour.hash_ids("user", users).numpy())
+
+
+def files_with(users, *folders):
+    """Returns the files that have a key of the users, in binary at any offset or as text."""
+    keys = keys_of(users).view(np.uint64)
+    texts = {str(key).encode() for key in keys}
+
+    def has_key(content):
+        words = (
+            np.frombuffer(content, "<u8", (len(content) - at) // 8, at)
+            for at in range(min(8, len(content)))
+        )
+        is_in_text = not texts.isdisjoint(re.findall(rb"\d{12,}", content))
+        return is_in_text or any(np.isin(own, keys).any() for own in words)
+
+    paths = (path for folder in folders for path in folder.rglob("*") if path.is_file())
+    return [path for path in paths if has_key(path.read_bytes())]
+
+
+def purge(cluster, *arguments):
+    """Returns the exit status and the report."""
+    result = cluster.psctl("table", "purge", JOB, "user", *arguments, "-o", "json", check=False)
+    return result.returncode, json.loads(result.stdout) if result.stdout else result.stderr
+
+
+def names(location):
+    return [entry["checkpoint"] for entry in listed(location)]
+
+
+@pytest.fixture
+def without_network(monkeypatch):
+    monkeypatch.setattr("downpour._export._stored._convert_and_store", lambda model: None)
+
+
+@pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.full)])
+def test_users_leave_a_job_that_trains_and_is_served(tmp_path, monkeypatch, count):
+    gone, rest = ([f"{kind}-{number}" for number in range(count)] for kind in ("gone", "stays"))
+    location, requests = tmp_path / "checkpoints", tmp_path / "requests.txt"
+    requests.write_text("\n".join(gone))
+    pd.DataFrame({"user": rest * 8}).to_parquet(
+        tmp_path / "later.parquet", row_group_size=count // 2
+    )
+    with Cluster(tmp_path, servers=3, disk=True) as cluster:
+        addresses = [new_address(), new_address()]
+        group = []
+        for member, address in enumerate(addresses):
+            (directory := tmp_path / f"member-{member}").mkdir()
+            flags = [f"--peers={','.join(addresses)}", f"--member={member}", "--copies=1"]
+            group.append(Follower(directory, location, *flags, address=address))
+            cluster.callback(group[-1].kill)
+
+        def serves(users, visits):
+            return all(own.scores("user", "BYTES", users) == [visits] * count for own in group)
+
+        job = cluster.job(location, replicas=2, shards=3, checkpoint_every="20steps")
+        first = Visits(job)
+        first.learn({"user": gone + rest}, count // 10)
+        example = next(iter(downpour.Dataset({"user": rest}, SCHEMA, batch_size=4)))
+        job.export(tmp_path / "earlier", example)
+        wait_until(lambda: serves(gone, 1))
+        wait_until(lambda: cluster.metric("cold_rows") > count)
+        assert files_with(gone, location)
+        assert files_with(gone, tmp_path / "earlier")
+        # PyTorch cannot convert the network in two threads at once.
+        monkeypatch.setattr("downpour._export._stored._convert_and_store", lambda model: None)
+        second = Visits(cluster.job(location, worker=1, shards=3, checkpoint_every="20steps"))
+        has_begun, has_deleted = threading.Event(), threading.Event()
+
+        def work(model):
+            def pace(number):
+                if number == 3:
+                    has_begun.set()
+                assert number < 20 or has_deleted.wait(100)
+
+            model.learn(tmp_path / "later.parquet", count // 10, pace)
+
+        with ThreadPoolExecutor(2) as pool:
+            workers = [pool.submit(work, model) for model in (first, second)]
+            assert has_begun.wait(100)
+            cluster.servers[0].kill()
+            cluster.servers[0].start()
+            flags = ["--from", requests, "--yes", "-o", "json"]
+            deleted = json.loads(cluster.psctl("table", "delete", JOB, "user", *flags).stdout)
+            has_deleted.set()
+            for worker in workers:
+                worker.result()
+        assert deleted["rows"] == count
+        wait_until(lambda: serves(gone, 0))
+
+        status, report = purge(cluster, "--from", requests, "--yes")
+        assert (status, report["rows"], report["kept"]) == (0, 0, [])
+        assert report["removed"]
+        run_psctl("export", JOB, "--from", location, "--to", tmp_path / "export")
+        assert not files_with(gone, location, tmp_path / "export")
+        exported = downpour.load(tmp_path / "export").predict(pd.DataFrame({"user": gone + rest}))
+        assert exported.iloc[:, 0].tolist() == [0] * count + [9] * count
+        wait_until(lambda: serves(gone, 0) and serves(rest, 9))
+        wait_until(lambda: not files_with(gone, *(member.scratch for member in group)))
+
+        def check_rows():
+            keys, rows = job.table("user").to_numpy()
+            assert np.array_equal(keys, keys_of(rest))
+            assert (rows == 9).all()
+
+        check_rows()
+        wait_until(lambda: cluster.metric("rows") == 2 * count)
+        if count == 10_000:
+            # This makes each replica a primary.
+            for server in cluster.servers:
+                server.kill()
+                server.start()
+                check_rows()
+                wait_until(lambda: not cluster.psctl("status", "--healthy", check=False).returncode)
+
+
+@pytest.mark.usefixtures("without_network")
+def test_purge_lists_what_is_named_and_fails(tmp_path):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        model = Visits(job)
+        model.learn({"user": ["alan"]})
+        without = job.save()
+        model.learn({"user": ["ada", "alan"]})
+        requested = job.save()
+        model.learn_and_save({"user": ["ada"]})
+        before = names(location)
+
+        status, planned = purge(cluster, "ada", "--dry-run")
+        assert (status, planned["rows"], planned["removed"]) == (1, 1, before[-1:])
+        assert [kept["checkpoint"] for kept in planned["kept"]] == [requested]
+        status, message = purge(cluster, "ada")
+        assert (status, "--yes" in message) == (2, True)
+        status, message = purge(cluster, "ada", "--yes", "--checkpoints", tmp_path)
+        assert (status, "has no checkpoint" in message) == (1, True)
+        assert (names(location), len(stored(job, "user"))) == (before, 2)
+
+        status, report = purge(cluster, "ada", "--yes")
+        assert status == 1
+        assert (report["removed"], report["kept"]) == (planned["removed"], planned["kept"])
+        assert {path.parent.name for path in files_with(["ada"], location)} == {requested}
+        run_psctl("checkpoint", "delete", location, JOB, "--checkpoint", requested, "--yes")
+        assert purge(cluster, "ada", "--yes")[0] == 0
+        assert not files_with(["ada"], location)
+        assert without in names(location)
+
+
+@pytest.mark.usefixtures("without_network")
+def test_purge_lists_the_checkpoint_of_a_state_dict(tmp_path):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        model = Visits(cluster.job(location))
+        model.learn({"user": ["ada"]})
+        model.state_dict()
+        status, report = purge(cluster, "ada", "--yes")
+        assert status == 1
+        assert [kept["checkpoint"] for kept in report["kept"]] == names(location / "state-dicts")
+        assert not files_with(["ada"], location / JOB)
+
+
+@pytest.mark.usefixtures("without_network")
+def test_purge_finds_a_key_in_the_profile_of_the_inputs(tmp_path):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        model = Visits(job)
+        # The profile is then all that has the key.
+        model.table.requires_grad_(False)
+        model.learn_and_save({"user": ["ada", "alan"] * 10_000}, 10_000)
+        assert stored(job, "user") == []
+        assert files_with(["ada"], location)
+        assert purge(cluster, "ada", "--yes")[0] == 0
+        assert not files_with(["ada"], location)
+        assert files_with(["alan"], location)
+
+
+@pytest.mark.usefixtures("without_network")
+def test_deletion_outlasts_a_crash_and_a_warm_start(tmp_path):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        Visits(job).learn({"user": ["ada", "alan", "grace"]})
+        assert job.table("user").delete(["ada"]) == 1
+        cluster.leave()
+        cluster.restart_servers()
+        assert stored(cluster.job(location), "user") == keys_of(["alan", "grace"]).tolist()
+        with cluster.connection.job("next", shards=3, warm_start=location / JOB) as later:
+            Visits(later)
+            assert later.table("user").delete(["ada", "alan"]) == 1
+            assert stored(later, "user") == keys_of(["grace"]).tolist()
+
+
+@pytest.mark.usefixtures("without_network")
+@pytest.mark.parametrize("epoch", [0, 2])
+def test_best_model_does_not_bring_a_row_back(tmp_path, epoch):
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(tmp_path / "checkpoints")
+        model = Visits(job)
+        model.learn({"user": ["ada"]})
+        scores = iter([0.9, 0.8, 0.7, 0.6])
+        validation = downpour.Validation(lambda: {"auc": next(scores)}, keep_best=True)
+
+        def delete(number):
+            if number == epoch:
+                cluster.psctl("table", "delete", JOB, "user", "ada", "--yes")
+
+        model.learn({"user": ["alan"]}, 1, delete, epochs=3, validation=validation)
+        assert stored(job, "user") == keys_of(["alan"]).tolist()
