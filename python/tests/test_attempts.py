@@ -128,7 +128,33 @@ def test_a_record_that_ends_a_halving_fit_is_passed(cluster, name, file):
         counter = Counter(job)
         job.fit(counter, file, SCHEMA, loss=loss, **ORDER)
 
+    assert starts_needed(cluster, name, work) == 5
+    assert untrained(cluster, name) == [BAD]
+
+
+@pytest.mark.parametrize("earlier_steps", [0, 1])
+def test_two_deaths_during_halving_cost_no_sound_record(cluster, name, file, earlier_steps):
+    """The first one ends a half, and the second the step of a sound record in it."""
+    pieces = []
+    deaths = []
+
+    def work(job):
+        def loss(batch):
+            keys = batch["key"].tolist()
+            if len(keys) < ORDER["batch_size"]:
+                pieces.append(keys)
+            if len(pieces) > earlier_steps and len(deaths) < 2:
+                deaths.append(keys)
+                # Like a kill, this ends the start, and counts as what the worker has announced.
+                raise RecordError("CUDA error")
+            checked(keys)
+            return nan_loss(counter, [])(batch)
+
+        counter = Counter(job)
+        job.fit(counter, file, SCHEMA, loss=loss, **ORDER)
+
     assert starts_needed(cluster, name, work) == 4
+    assert len(deaths[0]) > 1 and deaths[1] == [17]
     assert untrained(cluster, name) == [BAD]
 
 

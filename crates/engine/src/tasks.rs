@@ -10,6 +10,7 @@
 //! contain nothing else (8.8). Fixed rounds stop between two steps instead, because the members'
 //! tasks do not end together.
 
+mod halving;
 mod hold;
 mod journal;
 mod known_progress;
@@ -312,7 +313,7 @@ impl Tasks {
         let follows = streaming.is_some_and(|own| own.follow);
         let worker = loops.connection.worker_name();
         let journal = Journal::open(loops.checkpoint_directory.clone(), &name, view.run, worker);
-        let caught = loops.caught.lock().clone();
+        let caught = loops.caught.clone();
         let state = State {
             trials: Arc::new(Trials::new(share_max, follows, journal, caught).into()),
             leases,

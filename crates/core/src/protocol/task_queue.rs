@@ -35,7 +35,7 @@ use crate::model::spec::{InvalidSpec, check_range};
 
 pub use attempts::{
     AttemptReport, Attempts, DIVIDED_FROM, FailedRecords, REPORTED_SUSPECTS_MAX, SKIPPED_FROM,
-    SUSPECTS_MAX, Suspect, divide_batch,
+    SUSPECTS_MAX, Suspect, divide_batch, failures_of,
 };
 pub use hand_over::{OFFSETS_MAX, UNPUSHED_MAX, UnpushedTask};
 pub use limits::LEAD_MAX;

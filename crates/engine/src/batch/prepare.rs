@@ -33,8 +33,8 @@ pub(crate) struct Trial {
     pub(crate) ends_task: bool,
     /// The most records that can only be skipped together, because they are a list.
     pub(crate) list_rows: u64,
-    /// Whether it is half of what has just failed. Its failure then only narrows the search.
-    pub(crate) is_half: bool,
+    /// Whether a failure that the program survives only leads to trying its halves.
+    pub(crate) is_divisible: bool,
 }
 
 /// A batch whose keys are deduplicated but whose embeddings have not been pulled yet.

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use downpour_core::protocol::progress::JobProgress;
-use downpour_core::protocol::task_queue::Suspect;
 use downpour_store::Location;
 use parking_lot::Mutex;
 
+use super::halving::Caught;
 use super::{Failure, Journal, KnownProgress, Ledger, Tasks};
 use crate::Result;
 use crate::connection::{Connection, InFlight, InFlightGuard, with_session_error};
@@ -33,8 +33,8 @@ pub(crate) struct Loops {
     pub(super) checkpoint_directory: Option<PathBuf>,
     /// The loop that a failure of the program counts for.
     latest: Mutex<Option<Arc<Tasks>>>,
-    /// What the next loop may try in halves. It is `None` unless the program retries.
-    pub(super) caught: Mutex<Option<Vec<Suspect>>>,
+    /// It outlasts a loop, because the next one tries those rows in halves.
+    pub(super) caught: Caught,
     /// The sequence counter for task requests.
     pub(super) request_seq: Arc<AtomicU64>,
     /// Number of training steps that were handed out and have not finished.
@@ -58,7 +58,7 @@ impl Loops {
         Self {
             checkpoint_directory: location.as_ref().and_then(Location::directory).map(Into::into),
             latest: Mutex::default(),
-            caught: Mutex::default(),
+            caught: Caught::default(),
             connection,
             events,
             request_seq: Arc::default(),
@@ -89,14 +89,14 @@ impl Loops {
     /// See [`Job::report_failure`](crate::Job::report_failure).
     pub(crate) fn report_failure(&self) -> Result<Failure> {
         let Some(tasks) = self.latest.lock().clone() else { return Ok(Failure::Unrelated) };
-        let failure = tasks.fail(&mut self.caught.lock());
+        let failure = tasks.fail();
         self.connection.cluster().block_on(self.close())?;
         tasks.report_failures(&self.connection);
         Ok(failure)
     }
 
     pub(crate) fn set_retries(&self, retries: bool) {
-        *self.caught.lock() = retries.then(Vec::new);
+        self.caught.set_retries(retries);
     }
 
     /// Forgets the failures of earlier jobs that had this job's name and location.

@@ -9,14 +9,14 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use downpour_core::protocol::task_queue::{
-    DIVIDED_FROM, FailedRecords, REPORTED_SUSPECTS_MAX, SUSPECTS_MAX, Suspect, divide_batch,
-    task_number,
+    DIVIDED_FROM, FailedRecords, REPORTED_SUSPECTS_MAX, Suspect, task_number,
 };
 use downpour_core::setting::Setting;
 use downpour_data::describe_rows;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 
+use super::halving::{self, Caught, HALVED_AT, Part};
 use super::journal::Journal;
 use super::{NextTask, Tasks, unpushed};
 use crate::batch::{PreparedBatch, Trial};
@@ -49,32 +49,11 @@ pub(crate) struct TaskSuspects {
     task: u64,
     key: u64,
     suspects: Vec<Suspect>,
-    /// The rows whose failure a worker has survived, if this one can try them in halves.
-    caught: Vec<Range<u64>>,
+    /// The rows whose failure this process has survived, if it retries.
+    caught: Option<Vec<Range<u64>>>,
 }
 
 impl TaskSuspects {
-    /// Joins the smallest `parts` of rows that were caught together into two halves. `rows` has the
-    /// row of each index. Returns each part, its failures, and whether it could be divided further.
-    fn halves(
-        &self,
-        parts: &[(Range<usize>, u32)],
-        rows: &[u64],
-    ) -> Vec<(Range<usize>, u32, bool)> {
-        let culprits = |(part, failures): &(Range<usize>, u32)| {
-            let around = self.caught.iter().filter(|caught| caught.contains(&rows[part.start]));
-            around
-                .min_by_key(|caught| caught.end - caught.start)
-                .filter(|_| *failures == DIVIDED_FROM)
-        };
-        let groups = parts.chunk_by(|a, b| culprits(a).is_some() && culprits(a) == culprits(b));
-        let halves = groups.flat_map(|group| group.chunks(group.len().div_ceil(2)));
-        let join = |half: &[(Range<usize>, u32)]| {
-            (half[0].0.start..half[half.len() - 1].0.end, half[0].1, half.len() > 1)
-        };
-        halves.map(join).collect()
-    }
-
     /// Divides a batch of `records` records that has these `rows` of the task. `row_of_each` is
     /// called only if the task has failed. Returns the indices of each part's records. The records
     /// of a list have the same row, and stay in one part.
@@ -85,10 +64,10 @@ impl TaskSuspects {
         row_of_each: impl FnOnce() -> Vec<u64>,
         smallest: usize,
     ) -> Vec<(Range<usize>, Trial)> {
-        let part = |indices: Range<usize>, rows, failures, list_rows, is_half| {
+        let part = |indices: Range<usize>, rows, failures, list_rows, is_divisible| {
             let records = indices.len() as u64;
             let suspect = Suspect { task: self.task, rows, failures, records };
-            (indices, Trial { suspect, key: self.key, ends_task: false, list_rows, is_half })
+            (indices, Trial { suspect, key: self.key, ends_task: false, list_rows, is_divisible })
         };
         if self.suspects.is_empty() {
             return vec![part(0..records, rows.clone(), 0, 1, false)];
@@ -107,13 +86,14 @@ impl TaskSuspects {
             Some(first) => row_of_each.partition_point(|row| row < first),
             None => records,
         };
-        let parts = divide_batch(&self.suspects, &row_of_lists, smallest_lists);
-        let with_rows = |(lists, failures, is_half): (Range<usize>, u32, bool)| {
+        let caught = self.caught.as_deref();
+        let parts = halving::divide(&self.suspects, caught, &row_of_lists, smallest_lists);
+        let with_rows = |Part { indices: lists, failures, is_divisible }| {
             let indices = first_record(lists.start)..first_record(lists.end);
             let rows = bound(indices.start)..bound(indices.end);
-            part(indices, rows, failures, longest, is_half)
+            part(indices, rows, failures, longest, is_divisible)
         };
-        self.halves(&parts, &row_of_lists).into_iter().map(with_rows).collect()
+        parts.into_iter().map(with_rows).collect()
     }
 }
 
@@ -130,11 +110,7 @@ pub(crate) struct Trials {
     /// Failures, until the coordinators confirm them.
     failed: Vec<Suspect>,
     acquitted: Option<u64>,
-    /// What has failed twice or more in this loop and in those that it repeats, by the task's key.
-    /// It is `None` unless the program retries.
-    caught: Option<Vec<Suspect>>,
-    /// Whether the latest failure has added to that.
-    is_halving: bool,
+    caught: Caught,
     /// The report in the latest request.
     sent: v1::AttemptReport,
     is_answered: bool,
@@ -153,12 +129,7 @@ pub(crate) struct Trials {
 }
 
 impl Trials {
-    pub(super) fn new(
-        share_max: f64,
-        follows: bool,
-        journal: Journal,
-        caught: Option<Vec<Suspect>>,
-    ) -> Self {
+    pub(super) fn new(share_max: f64, follows: bool, journal: Journal, caught: Caught) -> Self {
         Self { share_max, follows, journal, caught, is_answered: true, ..Self::default() }
     }
 
@@ -243,19 +214,18 @@ impl Trials {
 
     /// Counts a failure for the oldest `batches` that the program holds.
     fn count_failure(&mut self, batches: usize) {
-        let blamed = Self::blamed(&self.held, batches, self.caught.is_some());
-        self.is_halving = false;
+        let retries = self.caught.retries();
+        let blamed = Self::blamed(&self.held, batches, retries);
+        let mut is_searching = false;
         for (_, trial) in self.held.drain(..batches) {
-            if let Some(caught) = &mut self.caught
-                && trial.after_failure(true).failures == DIVIDED_FROM
-            {
-                self.is_halving = true;
-                caught.drain(..caught.len().saturating_sub(SUSPECTS_MAX));
-                caught.push(by_key(&trial));
+            is_searching |= retries && trial.suspect.failures >= HALVED_AT;
+            if trial.is_divisible {
+                self.caught.add(by_key(&trial));
             }
         }
         for trial in blamed {
-            let is_known = trial.suspect.failures > DIVIDED_FROM || self.counts.total > 0;
+            let is_known =
+                is_searching || trial.suspect.failures > DIVIDED_FROM || self.counts.total > 0;
             self.outcome = if is_known { Failure::Record } else { Failure::Batch };
             self.journal.add(by_key(&trial));
             self.failed.push(trial.suspect);
@@ -327,15 +297,10 @@ impl Trials {
 impl Trial {
     /// Returns the rows after a failure, which the program `retries` or does not survive.
     fn after_failure(&self, retries: bool) -> Suspect {
-        if retries && self.is_half {
-            return self.suspect.clone();
+        match retries && self.is_divisible {
+            true => self.suspect.clone(),
+            false => self.suspect.after_failure(),
         }
-        let mut suspect = self.suspect.after_failure();
-        // Only skipped records are counted, so this can tell the other workers not to try halves.
-        if !retries && suspect.failures == DIVIDED_FROM {
-            suspect.records = 0;
-        }
-        suspect
     }
 }
 
@@ -360,13 +325,7 @@ impl Tasks {
         let known = trials.known.iter().filter(|suspect| suspect.task == task);
         let suspects = Vec::from_iter(known.chain(&stored).cloned());
         trials.failed.extend(stored);
-        let caught = trials.caught.iter().flat_map(|own| {
-            let of_all =
-                suspects.iter().filter(|one| one.failures == DIVIDED_FROM && one.records > 0);
-            own.iter().filter(|one| one.task == key).chain(of_all)
-        });
-        let caught = caught.map(|caught| caught.rows.clone()).collect();
-        TaskSuspects { task, key, suspects, caught }
+        TaskSuspects { task, key, suspects, caught: trials.caught.in_task(key) }
     }
 
     /// Records that the program gets the batch `number`, or logs that it is skipped.
@@ -418,17 +377,9 @@ impl Tasks {
         Ok(())
     }
 
-    /// Counts a failure of the program. If it retries, `caught` gets what the next loop may halve.
-    pub(super) fn fail(&self, caught: &mut Option<Vec<Suspect>>) -> Failure {
-        let trials = self.trials();
-        let mut trials = trials.lock();
-        trials.caught.take_if(|_| caught.is_none());
-        let failure = trials.fail();
-        if trials.caught.is_none() {
-            return failure;
-        }
-        caught.clone_from(&trials.caught);
-        if failure == Failure::Batch && trials.is_halving { Failure::Record } else { failure }
+    /// Counts a failure of the program.
+    pub(super) fn fail(&self) -> Failure {
+        self.trials().lock().fail()
     }
 
     /// Sends the failures that the queue has yet to hear of. The lease loop must have ended.
@@ -458,7 +409,7 @@ mod tests {
             let suspect = Suspect { task: 0, rows, failures: 0, records: 8 };
             trials.held.push_back((
                 number,
-                Trial { suspect, key: 0, ends_task: false, list_rows: 1, is_half: false },
+                Trial { suspect, key: 0, ends_task: false, list_rows: 1, is_divisible: false },
             ));
         }
         trials
@@ -471,9 +422,12 @@ mod tests {
     #[test]
     fn a_task_that_fails_entirely_stops_only_at_the_end_of_data() {
         let suspect = Suspect { task: 0, rows: 0..1, failures: 4, records: 1 };
-        let trial = Trial { suspect, key: 0, ends_task: true, list_rows: 1, is_half: false };
+        let trial = Trial { suspect, key: 0, ends_task: true, list_rows: 1, is_divisible: false };
         for (tasks, follows, stops) in [(1, false, true), (2, false, false), (1, true, false)] {
-            let trials = Trials { tasks, ..Trials::new(0.01, follows, Journal::default(), None) };
+            let trials = Trials {
+                tasks,
+                ..Trials::new(0.01, follows, Journal::default(), Caught::default())
+            };
             assert_eq!(trials.excess(&trial, false).is_some(), stops);
         }
     }

@@ -98,6 +98,13 @@ impl Suspect {
     }
 }
 
+/// Returns how often a row has failed, in a task that has `suspects`.
+#[must_use]
+pub fn failures_of(suspects: &[Suspect], row: u64) -> u32 {
+    let covering = suspects.iter().filter(|suspect| suspect.rows.contains(&row));
+    covering.map(|suspect| suspect.failures).max().unwrap_or(0)
+}
+
 /// Divides a batch, whose records are at the ascending `rows` of a task that has `suspects`.
 /// Returns the indices of each part's records, and how often they have all failed.
 ///
@@ -108,12 +115,8 @@ pub fn divide_batch(
     rows: &[u64],
     smallest: usize,
 ) -> Vec<(Range<usize>, u32)> {
-    let failures_of = |row: &u64| {
-        let covering = suspects.iter().filter(|suspect| suspect.rows.contains(row));
-        covering.map(|suspect| suspect.failures).max().unwrap_or(0)
-    };
     let mut parts: Vec<(Range<usize>, u32)> = Vec::new();
-    for (index, failures) in rows.iter().map(failures_of).enumerate() {
+    for (index, failures) in rows.iter().map(|&row| failures_of(suspects, row)).enumerate() {
         let joins = |(part, earlier): &(Range<usize>, u32)| {
             if failures.max(*earlier) >= SKIPPED_FROM {
                 return failures == *earlier;
