@@ -322,7 +322,7 @@ class Job:
                 latter, and another backend of `torch.compile` only the former. A model that allows
                 no single graph gets a `RuntimeWarning` (docs/reference/gpus.md#compiled-steps).
             callbacks: Objects that get the metrics on the chief, such as
-                `downpour.callbacks.TensorBoard()` (docs/guides/results.md).
+                `downpour.callbacks.TensorBoard()`. They can end the run (docs/guides/results.md).
             **options: Arguments of `loader`, such as `epochs` and `batch_size`. The default batch
                 size is 1,024. For small data, it is halved until an epoch has 32 steps, down to 32,
                 unless the schema has a `group`.

@@ -7,6 +7,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 
 from downpour._base import _check
@@ -102,6 +103,7 @@ class Recorder:
             if event.step <= self._last_steps.get(event.kind, self._first_step):
                 return
             self._last_steps[event.kind] = event.step
+        event = replace(event, _on_stop=self._feed.stop)
         for callback in self._started:
             self._call(callback, "on_metrics", partial(callback.on_metrics, event))
 
@@ -130,7 +132,7 @@ class Recorder:
                 self._session.native.warn(
                     f"the callback {type(callback).__name__}.{method} has raised {error!r} at "
                     f"{place.filename}:{place.lineno}, so its output may be incomplete, but "
-                    "training is not affected; fix the callback, or remove it from `callbacks`"
+                    "training goes on; fix the callback, or call event.stop() to end the run"
                 )
             return False
         return True

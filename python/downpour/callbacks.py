@@ -46,9 +46,9 @@ class Start:
 class Callback:
     """Receives the metrics of `Job.fit`. Override the methods that you need.
 
-    The chief calls them between its steps, so a slow method slows down its training. An exception
-    does not end the run. The first one of each method is logged and added to `Job.warnings`. A
-    callback whose `on_start` has failed gets no further calls.
+    The chief calls them between its steps, so a slow method slows down its training. `Event.stop`
+    ends the run, and an exception does not. The first one of each method is logged and added to
+    `Job.warnings`. A callback whose `on_start` has failed gets no further calls.
 
     Examples:
         >>> class Validations(downpour.callbacks.Callback):

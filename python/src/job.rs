@@ -850,6 +850,11 @@ impl Job {
         self.0.get(py).map(|shared| shared.job.set_retries(retries))
     }
 
+    fn stop_training(&self, py: Python<'_>, validates: bool) -> PyResult<()> {
+        let stop = if validates { engine::Stop::AfterValidation } else { engine::Stop::AtOnce };
+        self.0.get(py).map(|shared| shared.job.stop_training(stop))
+    }
+
     fn has_too_many_failures(&self, py: Python<'_>) -> PyResult<bool> {
         self.0.wait(py, |shared| Ok(shared.job.has_too_many_failures()))
     }

@@ -184,7 +184,7 @@ def test_a_call_that_trains_nothing_leaves_the_curves(cluster, job, clicks, tmp_
     job.fit(Net(), clicks, SCHEMA, callbacks=callbacks)
     job.close()
     [file] = (tmp_path / "runs" / job.name).iterdir()
-    with cluster.job(job.name) as again:
+    with cluster.job(job.name, fresh=False) as again:
         assert not again.fit(Net(), clicks, SCHEMA, callbacks=callbacks)["train"]
     assert list(file.parent.iterdir()) == [file]
 

@@ -90,7 +90,8 @@ enum Update {
     /// The request would change the task queue, or the session is closed, which applying the
     /// command reports.
     Commit,
-    /// All tasks are done, or the worker refers to another generation or validation phase.
+    /// All tasks are done, the worker refers to another generation or validation phase, or it may
+    /// now stop the job.
     Respond,
 }
 
@@ -120,6 +121,12 @@ impl TaskRequest {
                 Update::Commit
             }
             Some(task_queue) if task_queue.validation().phase != self.advance.validation.phase => {
+                Update::Respond
+            }
+            Some(queue)
+                if self.advance.validation.wants_stop
+                    && queue.validation().is_turn_of(self.session) =>
+            {
                 Update::Respond
             }
             Some(_) => Update::None,

@@ -28,7 +28,7 @@ use crate::lifecycle::{
 };
 use crate::records::{DataRecord, ModelRecord};
 use crate::spec::{Table, TableHandle};
-use crate::tasks::{Failure, Loops, Tasks, TrainProgress};
+use crate::tasks::{Failure, Loops, Stop, Tasks, TrainProgress};
 use crate::variables::{Optimizers, Variables};
 use crate::warnings::Warnings;
 use crate::{Error, Result};
@@ -194,6 +194,13 @@ impl Job {
     /// then try a batch that fails in halves, which takes far fewer steps. Default: false.
     pub fn set_retries(&self, retries: bool) {
         self.loops().set_retries(retries);
+    }
+
+    /// Ends the run of this process's training loop on all workers, as a validation's `patience`
+    /// does. It returns at once: go on with the loop, which ends after the batches that it has
+    /// fetched. It has no effect on a loop that has ended or has no task queue.
+    pub fn stop_training(&self, stop: Stop) {
+        self.loops().stop_training(stop);
     }
 
     /// Returns true if the latest training loop has ended with [`Error::TooManyFailures`].

@@ -108,7 +108,7 @@ pub use spec::{
     Adagrad, Adam, AdamW, Every, Feature, Features, Ftrl, Layout, Momentum, Parquet, Paths,
     RmsProp, RowwiseAdagrad, Sgd, Source, SparseAdam, Streaming, Table, TableHandle,
 };
-pub use tasks::{Failure, StartPosition};
+pub use tasks::{Failure, StartPosition, Stop};
 pub use tokio_util::sync::CancellationToken;
 pub use train::{
     BatchRows, BestScore, Computation, DeferredPush, DenseValues, DenseWeights, EvaluateBuilder,

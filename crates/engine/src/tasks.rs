@@ -43,6 +43,7 @@ use crate::records::{unversioned, versioned_id};
 use crate::spec::{Opened, Streaming};
 use crate::{Error, Result};
 use hold::Hold;
+pub use hold::Stop;
 pub(crate) use hold::ValidationPlan;
 use journal::Journal;
 pub(crate) use known_progress::KnownProgress;

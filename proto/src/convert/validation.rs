@@ -54,6 +54,7 @@ impl TryFrom<v1::ValidationRequest> for ValidationRequest {
             phase: request.phase,
             parked_at: request.parked_at,
             result: request.result.map(result).transpose()?,
+            wants_stop: request.wants_stop,
         })
     }
 }

@@ -170,6 +170,8 @@ class History(dict[str, Any]):
             facts += ["the job has kept that model"] if best["saved"] else []
             facts += ["stopped early"] if self["stopped_early"] else []
             blocks.append("; ".join(facts))
+        elif self.get("stopped_early"):
+            blocks.append("stopped early")
         return blocks
 
     def _printed(self) -> list[Block]:

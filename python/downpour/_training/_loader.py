@@ -276,7 +276,7 @@ class Loader:
         train: The argument of `Job.loader`.
         best: After training with validation, the best score: a dictionary with the keys `metric`,
             `value`, `epoch` and `clock`. Otherwise `None`.
-        stopped_early: Whether validation has stopped the job.
+        stopped_early: Whether a validation or a callback has stopped the job.
         rejected_keys: `Job.rejected_keys` at the end of training, and `None` until then.
         timing: After training, where the time went. `reading`, `waiting` (for servers and other
             workers), `computing` and `device` (waiting for a GPU) are shares from 0 to 1.
@@ -599,6 +599,7 @@ class Loader:
             while not isinstance(event := step.receive(loop, on_wait), _native.LoopEnd):
                 if event is None:
                     model.network.check_if_due()
+                    self.metric_events.deliver()
                     continue
                 if isinstance(event, _native.ValidationDue):
                     if event.held:

@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, cast
 
 from tqdm.auto import tqdm
@@ -11,6 +11,7 @@ from tqdm.auto import tqdm
 from downpour import _native
 from downpour._base import _display, _environment
 from downpour._training._session import Session
+from downpour.errors import UsageError
 
 Kind = Literal["train", "validation", "stream", "tables"]
 
@@ -28,7 +29,7 @@ class ValidationResult:
         monitor: The name of the metric that decides which model is best.
         value: The value of that metric, if it is defined.
         is_best: Whether the value is the best so far.
-        stops: Whether training ends here for lack of progress.
+        stops: Whether training ends here, for lack of progress or after `Event.stop`.
         report: The result of the evaluation, with the `lr_scale` that plateaus have led to.
     """
 
@@ -64,6 +65,30 @@ class Event:
     step: int
     metrics: Mapping[str, float]
     validation: ValidationResult | None = None
+    _on_stop: "Callable[[Event], None] | None" = field(default=None, repr=False, compare=False)
+
+    def stop(self) -> None:
+        """Ends this `Job.fit` on all workers, once they have trained the batches that they hold.
+
+        The run ends as it does for a `patience`: `fit` returns with `stopped_early`, and the job
+        remembers the stop. A job that keeps its best model returns to it. Unless this event is a
+        validation, such a job first validates its current model, which may be the best.
+
+        Raises:
+            UsageError: The event is not one that `Job.fit` has passed to a callback.
+
+        Examples:
+            >>> class Impatient(downpour.callbacks.Callback):
+            ...     def on_metrics(self, event):
+            ...         if event.kind == "validation":
+            ...             event.stop()
+            >>> options = {"epochs": 99, "validation": "clicks.csv", "callbacks": [Impatient()]}
+            >>> cluster.job("stopped").fit(Net(), "clicks.csv", schema, **options)["stopped_early"]
+            True
+        """
+        if self._on_stop is None:
+            raise UsageError("only an event that job.fit passes to a callback can stop it")
+        self._on_stop(self)
 
 
 class EventFeed:
@@ -81,6 +106,11 @@ class EventFeed:
         self.listener: Callable[[Event], None] | None = None
         #: Whether the rows of the tables are counted from time to time.
         self.counts_rows = False
+        #: The first event on which a callback has stopped the run.
+        self.stopped_by: Event | None = None
+
+    def stop(self, event: Event) -> None:
+        self.stopped_by = self.stopped_by or event
 
     def deliver(self) -> None:
         """Passes on the new events. The listener may call the job, so no engine call may wait."""
@@ -91,6 +121,9 @@ class EventFeed:
                 tqdm.write(f"{self._session.name}: {line}", sys.stderr)
             if self.listener is not None:
                 self.listener(event)
+        # This is repeated, because a loop that starts again after a failure knows of no stop.
+        if self.stopped_by is not None:
+            self._session.native.stop_training(self.stopped_by.kind != "validation")
 
 
 def _parse(native: _native.MetricEvent) -> Event:

@@ -370,6 +370,7 @@ fn coordinator_requests() -> Vec<Request> {
             phase: u64::from(sequence > 2),
             parked_at: (sequence > 2).then_some(2),
             result: (sequence > 3).then(Default::default),
+            wants_stop: sequence == 3,
         });
         let session = 1;
         let started = 3;

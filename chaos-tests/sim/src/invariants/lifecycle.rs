@@ -211,7 +211,13 @@ impl Round<'_> {
                 session: session.id().0,
                 generation,
                 sequence: phase + 1,
-                validation: Some(v1::ValidationRequest { schedule, phase, parked_at, result }),
+                validation: Some(v1::ValidationRequest {
+                    schedule,
+                    phase,
+                    parked_at,
+                    result,
+                    wants_stop: phase == 2,
+                }),
                 ..v1::AdvanceTaskQueueRequest::default()
             };
             self.coordinators.advance_task_queue(&request).await?;

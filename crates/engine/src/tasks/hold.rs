@@ -24,6 +24,15 @@ pub(crate) struct ValidationPlan {
     pub(crate) is_pretrained: bool,
 }
 
+/// How a worker ends the job's training. See [`Job::stop_training`](crate::Job::stop_training).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// A loop that keeps its best model first validates the current one, as after its last epoch.
+    AfterValidation,
+    /// Without a further validation.
+    AtOnce,
+}
+
 /// The hold state of one worker.
 #[derive(Debug)]
 pub(super) struct Hold {
@@ -41,6 +50,8 @@ pub(super) struct Hold {
     released: (u64, Instant),
     /// True if this worker needs a validation and the hold has not started yet.
     wanted: bool,
+    /// Set from this worker's wish to stop the job until the queue is finished.
+    stop: Option<Stop>,
     /// This worker's result, until the coordinators confirm it.
     result: Option<v1::ValidationResult>,
     /// Whether the latest request said that the worker is parked, and whether it had a result.
@@ -69,6 +80,7 @@ impl Hold {
             completed: 0,
             released: (0, Instant::now()),
             wanted,
+            stop: None,
             result: None,
             reported: (false, false),
         }
@@ -79,7 +91,7 @@ impl Hold {
     }
 
     fn blocks(&self) -> bool {
-        self.wanted || self.view.is_held() || self.view.stopped
+        self.wanted || self.stop.is_some() || self.view.is_held() || self.view.stopped
     }
 
     /// Returns true if the worker starts no step and has no push in flight.
@@ -97,8 +109,12 @@ impl Hold {
         (self.is_parked(), self.result.is_some()) != self.reported
     }
 
+    fn has_turn(&self) -> bool {
+        self.view.validator == self.session && self.view.awaited.is_empty()
+    }
+
     fn is_validator(&self) -> bool {
-        self.view.validator == self.session && self.result.is_none()
+        self.has_turn() && self.result.is_none()
     }
 
     pub(super) fn request(&mut self) -> v1::ValidationRequest {
@@ -112,10 +128,12 @@ impl Hold {
             phase: self.view.phase,
             parked_at: self.is_parked().then_some(self.first_clock + self.completed),
             result: self.result.clone(),
+            wants_stop: self.stop.is_some() && !self.has_turn(),
         }
     }
 
     pub(super) fn apply_response(&mut self, view: &v1::TaskQueueView) {
+        self.stop.take_if(|_| view.is_finished());
         let Some(validation) = &view.validation else { return };
         if validation.phase != self.view.phase {
             (self.wanted, self.result) = (false, None);
@@ -157,6 +175,20 @@ impl Tasks {
     pub(crate) fn validation_since(&self, known: Option<u64>) -> Option<v1::Validation> {
         let view = &self.state().hold.view;
         (known != Some(view.phase)).then(|| view.clone())
+    }
+
+    /// Parks this worker until it is the validator of a hold, whose result then stops the job.
+    pub(super) fn want_stop(&self, stop: Stop) {
+        let mut state = self.state();
+        if !state.leases.is_finished() {
+            let validates = state.hold.plan.is_some_and(|plan| plan.at_end);
+            state.hold.stop.get_or_insert(if validates { stop } else { Stop::AtOnce });
+        }
+        self.wake_lease_loop.notify_one();
+    }
+
+    pub(crate) fn wanted_stop(&self) -> Option<Stop> {
+        self.state().hold.stop
     }
 
     /// Returns the number of completed epochs.

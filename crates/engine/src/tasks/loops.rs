@@ -10,7 +10,7 @@ use downpour_store::Location;
 use parking_lot::Mutex;
 
 use super::halving::Caught;
-use super::{Failure, Journal, KnownProgress, Ledger, Tasks};
+use super::{Failure, Journal, KnownProgress, Ledger, Stop, Tasks};
 use crate::Result;
 use crate::connection::{Connection, InFlight, InFlightGuard, with_session_error};
 use crate::events::Events;
@@ -93,6 +93,14 @@ impl Loops {
         self.connection.cluster().block_on(self.close())?;
         tasks.report_failures(&self.connection);
         Ok(failure)
+    }
+
+    /// See [`Job::stop_training`](crate::Job::stop_training).
+    pub(crate) fn stop_training(&self, stop: Stop) {
+        let latest = self.latest.lock().clone();
+        if let Some(tasks) = latest {
+            tasks.want_stop(stop);
+        }
     }
 
     pub(crate) fn set_retries(&self, retries: bool) {

@@ -24,7 +24,7 @@ use crate::job::Job;
 use crate::lifecycle::BestModel;
 use crate::records::versioned_id;
 use crate::spec::Source;
-use crate::tasks::{Tasks, ValidationPlan};
+use crate::tasks::{Stop, Tasks, ValidationPlan};
 use crate::{Error, Result};
 
 /// What a training loop must do next. Returned by [`Steps::next_event`].
@@ -172,6 +172,18 @@ impl Validator {
         self.assisted = id.or(self.assisted);
     }
 
+    /// Returns the result that leaves the job with `state`.
+    fn result(
+        &self,
+        state: &State,
+        best: Option<v1::BestCheckpoint>,
+        stop: bool,
+    ) -> v1::ValidationResult {
+        let keep_best = self.options.as_ref().is_some_and(Validation::keeps_best)
+            && state.best.as_ref().is_some_and(|best| best.saved);
+        v1::ValidationResult { state: json!(state).to_string(), best, stop, keep_best }
+    }
+
     /// Logs the latest result if it is new.
     fn follow(&mut self) -> Result<()> {
         if let Some(view) = self.tasks.validation_since(Some(self.view.phase)) {
@@ -266,13 +278,25 @@ impl Steps {
                 }
                 return Ok(event);
             };
+            // Reading this first ensures that the state is the one of this worker's hold.
+            let is_validator = validator.tasks.is_validator();
+            let known = validator.state.validations;
             validator.follow()?;
             self.job.optimizers().set_plateau_scale(validator.state.lr_scale as f32);
-            if !matches!(event, Some(Event::Validate))
-                || validator.is_assisting
-                || validator.tasks.is_validator()
-            {
+            if !matches!(event, Some(Event::Validate)) || validator.is_assisting {
                 break (event, validator);
+            }
+            // A program that gets no batch must still hear of a result, for which it may stop.
+            if validator.state.validations > known && self.wakeup == Wakeup::Armed {
+                self.wakeup = Wakeup::Woken;
+                return Ok(event);
+            }
+            match (is_validator, validator.tasks.wanted_stop()) {
+                (true, Some(Stop::AtOnce)) => {
+                    validator.tasks.set_result(validator.result(&validator.state, None, true));
+                }
+                (true, _) => break (event, validator),
+                (false, _) => {}
             }
         };
         if let (Some(Event::Validate), Some(options)) = (&event, &mut validator.options)
@@ -360,6 +384,7 @@ impl Steps {
         let observed = Observed { clock, steps, epoch, import, rates: rates(&self.job) };
         let Decision { metric, value, improved, stop, forgot_best, rate_exhausted } =
             state.observe(options, &line.clone().into(), observed)?;
+        let stop = stop || tasks.wanted_stop().is_some();
         let report = json!(line);
         self.job.events().emit(&MetricEvent::Validated { clock, report, is_best: improved });
         if let Some(reason) = forgot_best {
@@ -404,9 +429,7 @@ impl Steps {
         if improved && options.keeps_best() {
             best = Some(best_model.replace(view.phase)?);
         }
-        let keep_best = options.keeps_best() && state.best.as_ref().is_some_and(|best| best.saved);
-        let state = json!(state).to_string();
-        tasks.set_result(v1::ValidationResult { state, best, stop, keep_best });
+        tasks.set_result(validator.result(&state, best, stop));
         Ok(())
     }
 

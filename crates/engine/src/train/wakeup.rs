@@ -1,5 +1,5 @@
 //! Interrupts a loop's wait for data, so that the program can check the stored network
-//! (docs/internals/protocol.md 8.19).
+//! (docs/internals/protocol.md 8.19) or hear of a validation.
 
 use std::time::Duration;
 

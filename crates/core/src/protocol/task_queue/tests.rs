@@ -494,6 +494,7 @@ fn random_request(task_queue: &TaskQueue, number: u64, seed: u64) -> Advance {
         phase: task_queue.validation.phase.saturating_sub(below(3) / 2),
         parked_at: (below(3) == 0).then(|| below(3)),
         result: (below(3) == 0).then_some(result),
+        wants_stop: below(9) == 0,
     };
     let request = next(task_queue, number, wants(below(3) as u32, below(3) as u32));
     Advance {

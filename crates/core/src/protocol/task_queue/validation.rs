@@ -3,7 +3,7 @@
 //! A hold starts at the end of an epoch or at a worker's request. The workers that have started
 //! tasks then *park*: they start no step and wait for their pushes. One worker becomes the
 //! validator, and its result ends the hold. No worker pushes during the hold, so the validator
-//! scores and saves the same model.
+//! scores and saves the same model. A worker that wants to stop the job makes itself the validator.
 
 use std::collections::BTreeSet;
 
@@ -67,6 +67,8 @@ pub struct ValidationRequest {
     pub parked_at: Option<u64>,
     /// The validator's result.
     pub result: Option<ValidationResult>,
+    /// Whether the parked worker becomes the validator, unless there is one, to stop the job.
+    pub wants_stop: bool,
 }
 
 /// The outcome of a validation.
@@ -87,6 +89,12 @@ impl Validation {
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.phase % 2 == 1
+    }
+
+    /// Returns true if the hold waits only for the result of `session`.
+    #[must_use]
+    pub fn is_turn_of(&self, session: SessionId) -> bool {
+        self.validator == Some(session) && self.awaited.is_empty()
     }
 
     /// Returns the length of the state's strings, in bytes.
@@ -138,18 +146,23 @@ impl TaskQueue {
     }
 
     pub(super) fn advance_validation(&mut self, session: SessionId, request: &Advance) {
-        let ValidationRequest { schedule, phase, parked_at, result } = &request.validation;
+        let ValidationRequest { schedule, phase, parked_at, result, wants_stop } =
+            &request.validation;
         if let Some(clock) = parked_at {
-            if *phase == self.validation.phase {
+            if self.starts_hold(&request.validation) {
                 self.hold();
             }
             if (phase | 1) == self.validation.phase {
                 self.validation.awaited.remove(&session);
                 self.validation.clock = self.validation.clock.max(*clock);
+                if *wants_stop {
+                    self.validation.validator.get_or_insert(session);
+                }
             }
         }
         if let Some(result) = result
-            && (*phase, Some(session)) == (self.validation.phase, self.validation.validator)
+            && *phase == self.validation.phase
+            && self.validation.is_turn_of(session)
         {
             self.end_hold(result.clone());
         }
@@ -157,14 +170,20 @@ impl TaskQueue {
             self.validation.forget(session);
         }
         let validation = &mut self.validation;
-        if validation.is_held() && !request.leave && validation.awaited.is_empty() {
+        let is_open = validation.validator.is_none() && validation.awaited.is_empty();
+        if validation.is_held() && !request.leave && is_open {
             if schedule.is_some() {
-                validation.validator.get_or_insert(session);
+                validation.validator = Some(session);
             } else if self.workers.values().all(|leases| leases.validates.is_none()) {
                 // No worker can validate, so the others must not wait.
-                (validation.phase, validation.validator) = (validation.phase + 1, None);
+                validation.phase += 1;
             }
         }
+    }
+
+    /// Returns true if a parked worker's request holds a queue that is not held.
+    fn starts_hold(&self, request: &ValidationRequest) -> bool {
+        request.phase == self.validation.phase && !(request.wants_stop && self.is_exhausted())
     }
 
     /// Returns true if `advance_validation` would change anything for a worker that stays.
@@ -173,20 +192,21 @@ impl TaskQueue {
         session: SessionId,
         request: &ValidationRequest,
     ) -> bool {
-        let (now, ValidationRequest { schedule, phase, parked_at, result }) =
+        let (now, ValidationRequest { schedule, phase, parked_at, result, wants_stop }) =
             (&self.validation, request);
         let parks = parked_at.is_some_and(|clock| match now.is_held() {
             true => {
-                (phase | 1) == now.phase && (now.awaited.contains(&session) || clock > now.clock)
+                let takes_over = *wants_stop && now.validator.is_none();
+                let is_news = now.awaited.contains(&session) || clock > now.clock || takes_over;
+                (phase | 1) == now.phase && is_news
             }
-            false => *phase == now.phase,
+            false => self.starts_hold(request),
         });
-        let ends = result.is_some() && (*phase, Some(session)) == (now.phase, now.validator);
-        let is_decided = || match schedule {
-            Some(_) => now.validator.is_none(),
-            None => self.workers.values().all(|leases| leases.validates.is_none()),
-        };
-        parks || ends || (now.is_held() && now.awaited.is_empty() && is_decided())
+        let ends = result.is_some() && *phase == now.phase && now.is_turn_of(session);
+        let is_open = now.is_held() && now.validator.is_none() && now.awaited.is_empty();
+        let is_decided =
+            || schedule.is_some() || self.workers.values().all(|own| own.validates.is_none());
+        parks || ends || (is_open && is_decided())
     }
 
     fn end_hold(&mut self, ValidationResult { state, best, stop, keep_best }: ValidationResult) {
@@ -314,6 +334,31 @@ mod tests {
         send(&mut restored, 3, |_| ());
         assert!(restored.is_finished() && !restored.validation.restore_due);
         assert!(restored.leases(SessionId(3)).is_none_or(|leases| leases.started.is_empty()));
+    }
+
+    #[test]
+    fn any_worker_stops_the_job_once_the_others_have_parked() {
+        let park = |wants_stop| {
+            move |request: &mut Advance| {
+                request.validation.schedule = None;
+                request.validation.parked_at = Some(7);
+                request.validation.wants_stop = wants_stop;
+            }
+        };
+        let mut queue = started(9);
+        send(&mut queue, 1, park(true));
+        send(&mut queue, 1, result(false, true));
+        assert!(!queue.is_finished(), "the other worker may still push");
+        send(&mut queue, 2, park(false));
+        let mut abandoned = queue.clone();
+        send(&mut queue, 1, result(false, true));
+        assert!(queue.is_finished() && queue.validation.stopped);
+        send(&mut queue, 2, park(true));
+        assert!(queue.is_finished(), "a late stop starts no hold");
+
+        abandoned.release(SessionId(1));
+        send(&mut abandoned, 2, park(false));
+        assert!(!abandoned.validation.is_held(), "a stop ends with its worker");
     }
 
     #[test]
