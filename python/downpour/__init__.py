@@ -30,8 +30,10 @@ if TYPE_CHECKING:
     from downpour._base._environment import worker_count, worker_index
     from downpour._cluster import Cluster, connect
     from downpour._convert import convert, to_torch
+    from downpour._evaluation._comparison import Comparison
     from downpour._evaluation._history import History
     from downpour._evaluation._report import Report
+    from downpour._explanation import Explanation
     from downpour._job import Job
     from downpour._predict import Model, Recommender, assist_export, load
     from downpour._training._loader import Loader, Validation
@@ -54,10 +56,12 @@ __all__ = [
     "Cluster",
     "ClusterError",
     "ClusterTimeoutError",
+    "Comparison",
     "DataError",
     "Dataset",
     "DownpourError",
     "EvictedError",
+    "Explanation",
     "ForkError",
     "History",
     "Job",
@@ -105,7 +109,9 @@ _SUBMODULES |= {"callbacks"}
 _DEFINED_IN = {
     "Batch": "data._batch",
     "Cluster": "_cluster",
+    "Comparison": "_evaluation._comparison",
     "Dataset": "data._dataset",
+    "Explanation": "_explanation",
     "History": "_evaluation._history",
     "Job": "_job",
     "Loader": "_training._loader",
@@ -134,7 +140,7 @@ _DEFINED_IN = {
 
 _WITHOUT_TORCH = {"Model", "Schema", "Storage", "init", "load", "optim", "ray", "spark"}
 _WITHOUT_TORCH |= {"Recommender", "Signature", "interactions", "worker_count", "worker_index"}
-_WITHOUT_TORCH |= {"Report", "assist_export"}
+_WITHOUT_TORCH |= {"Comparison", "Explanation", "Report", "assist_export"}
 
 
 def __dir__() -> list[str]:

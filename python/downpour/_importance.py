@@ -1,6 +1,6 @@
 """Measures how much an export relies on each column (docs/reference/evaluation.md#importance)."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
 import numpy as np
@@ -8,6 +8,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from downpour import _native
+from downpour._base import _check
 from downpour._labeled_rows import Targets, read_targets, takeable
 from downpour.data import _frames
 from downpour.data._schema import RANKING_OBJECTIVES, Schema
@@ -15,6 +16,7 @@ from downpour.errors import DataError, ModelError, UsageError
 
 _Floats = NDArray[np.float32]
 _Integers = NDArray[np.int64]
+Groups = Mapping[str, str | Sequence[str]]
 
 #: The metrics for each objective. The first is the default.
 _METRICS = {
@@ -31,8 +33,9 @@ _PROBABILITY_GAP = float(np.finfo(np.float32).eps) / 4
 class ColumnImportance(TypedDict):
     """How much worse a metric becomes when a column is shuffled."""
 
+    #: The name of the group, or else the first of `columns`.
     name: str
-    #: The columns that were shuffled together, of which `name` is the first.
+    #: The columns that were shuffled together.
     columns: list[str]
     importance: float
     std: float
@@ -76,17 +79,18 @@ class Importance:
                 f"{self.label!r}, got {metric!r}"
             )
 
-    def measure(self, frame: object, repeats: int, seed: int) -> ImportanceReport:
+    def measure(self, frame: object, groups: Groups, repeats: int, seed: int) -> ImportanceReport:
         present = _frames.column_names(frame, "frame")
         inputs = self._model.columns_for([self._output])
         table = takeable(frame, _frames.spellings(inputs, self._aliases, present))
+        shuffled = self._grouped(groups, table.column_names)
         targets = self._targets(frame, len(table))
         table = table.take(targets.rows)
         predictions = self._predict(table)
         baseline = self._score(predictions, targets)
         sign = 1 if self._metric in _LOSSES else -1
         features = []
-        for columns in self._linked(table.column_names):
+        for name, columns in shuffled:
             # All columns get the same shuffles, which makes their differences less noisy.
             random = np.random.default_rng(seed)
             starts, unit_of_row = self._units(table, columns, targets, predictions)
@@ -97,9 +101,7 @@ class Importance:
                 changes.append(sign * (score - baseline))
             mean = float(np.mean(changes))
             std = float(np.std(changes, ddof=1))
-            features.append(
-                ColumnImportance(name=columns[0], columns=columns, importance=mean, std=std)
-            )
+            features.append(ColumnImportance(name=name, columns=columns, importance=mean, std=std))
         features.sort(key=lambda feature: -feature["importance"])
         return ImportanceReport(
             label=self.label,
@@ -130,6 +132,25 @@ class Importance:
         if not len(targets.rows):
             raise DataError(f"frame: no row has the label {self.label!r} and a positive weight")
         return targets
+
+    def _grouped(self, groups: Groups, present: Sequence[str]) -> list[tuple[str, list[str]]]:
+        """Returns the name and the columns of each group, and of each column that is in none."""
+        linked = self._linked(present)
+        found = []
+        for name, given in groups.items():
+            listed = given if isinstance(given, list | tuple) else [given]
+            names = [_check.instance(f"groups[{name!r}]", one, str, "columns") for one in listed]
+            spelled = _frames.spellings(names, self._aliases, present)
+            members = [_frames.parent(one, present) for one in spelled]
+            if not members or None in members:
+                raise ValueError(
+                    f"groups[{name!r}] must name some of the model's columns {list(present)}, "
+                    f"got {names}"
+                )
+            joined = (own for member in members for own in linked if member in own)
+            found.append((name, list(dict.fromkeys(column for own in joined for column in own))))
+        grouped = {column for _, columns in found for column in columns}
+        return found + [(own[0], own) for own in linked if own[0] not in grouped]
 
     def _linked(self, present: Sequence[str]) -> list[list[str]]:
         """Groups the columns whose values make sense only in the same row."""
@@ -171,7 +192,7 @@ class Importance:
         if self._objective in RANKING_OBJECTIVES:
             ranking = _native.Ranking([int(self._metric.partition("@")[2])])
             lengths = np.diff(targets.list_starts(), append=len(predictions))
-            ranking.add_lists(predictions.ravel(), targets.labels, lengths)
+            ranking.add_lists([predictions.ravel(), targets.labels, targets.weights], lengths)
             value = ranking.by_name()[name]
         elif self._objective == "regression":
             value = _native.metric(name, [predictions, targets.labels, targets.weights], None)

@@ -606,7 +606,7 @@ class Job:
             sampled: Whether `data` has kept its negatives at the schema's `negative_sampling_rate`,
                 like the training data. By default it is complete. The metrics describe complete
                 data either way, and a warning tells if the labels contradict this argument.
-            k: The cutoffs of `recall@K`, `ndcg@K` and `hr@K`. A retrieval model ranks all items, by
+            k: The cutoffs of metrics such as `ndcg@K`. A retrieval model ranks all items, by
                 default at 10. Any other model ranks the rows of each `group`, or else `user`.
             slices: Columns of `data` with at most 1,000 values, which the model need not read. The
                 report's `slices` has the metrics of each value, with confidence intervals.

@@ -28,13 +28,12 @@ class Targets(NamedTuple):
         return np.flatnonzero(np.append(True, self.groups[1:] != self.groups[:-1]))
 
 
-def label_schema(schema: Schema, label: str | None, with_lists: bool = False) -> Schema:
-    """Returns a schema that reads only the label, if there is one, and the row's number."""
+def _label_schema(schema: Schema, label: str, with_lists: bool) -> Schema:
+    """Returns a schema that reads only the label and the row's number."""
     whole = schema.to_dict()
     kept = ["missing", "where", "weight", *["group"] * with_lists]
     spec = {name: whole[name] for name in kept if name in whole}
-    if label is not None:
-        spec["label"] = [whole["label"][schema.labels.index(label)] | {"optional": True}]
+    spec["label"] = [whole["label"][schema.labels.index(label)] | {"optional": True}]
     spec["key"] = [{"column": _ROW, "raw": True, "dim": 1}]
     used = Schema(spec).native.columns()
     sections = [section for section in whole.get("column", ()) if section["name"] in used]
@@ -44,30 +43,28 @@ def label_schema(schema: Schema, label: str | None, with_lists: bool = False) ->
 def read_targets(
     schema: Schema,
     aliases: Mapping[str, Sequence[str]],
-    label: str | None,
+    label: str,
     frame: object,
     count: int,
-    with_lists: bool = False,
+    with_lists: bool,
 ) -> Targets:
-    """Returns the rows that have the label and a positive weight. No `label` stands for 1."""
-    schema = label_schema(schema, label, with_lists)
+    """Returns the rows that have the label and a positive weight."""
+    schema = _label_schema(schema, label, with_lists)
     present = _frames.column_names(frame, "frame")
     names = [name for name in schema.native.columns() if name != _ROW]
     weight = schema.spec.get("weight")
     names = _frames.spellings(names, aliases, present)
     if weight is not None and _frames.parent(weight, present) is None and weight in names:
         names.remove(weight)
-    numbers = np.arange(count)
-    table = takeable(frame, names).append_column(_ROW, [numbers]) if names else {_ROW: numbers}
+    table = takeable(frame, names).append_column(_ROW, [np.arange(count)])
     source = schema.open(table)
     paths = _native.Paths(source.paths, [])
     reader = _native.Reader(paths, schema.native, (_READ_ROWS, None, 0), (0, 1), False)
     integers, floats = np.empty(0, np.int64), np.empty(0, np.float32)
     parts = [[integers, floats, floats, integers]]
     while batch := reader.next():
-        ones = np.ones(batch.size, np.float32)
-        labels = ones if label is None else batch.labels
-        weights = batch.weights if batch.weights.size else ones
+        labels = batch.labels
+        weights = batch.weights if batch.weights.size else np.ones(batch.size, np.float32)
         groups = batch.groups if batch.groups.size else np.zeros(batch.size, np.int64)
         counts = ~np.isnan(labels) & (weights > 0)
         parts.append([own[counts] for own in (batch.values, labels, weights, groups)])

@@ -1,6 +1,7 @@
 """Scores frames with an exported model. This needs neither PyTorch nor a cluster."""
 
 import json
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -8,16 +9,25 @@ from typing import NamedTuple, TypedDict, TypeVar
 
 from downpour import _native, _programs  # noqa: F401 (_programs locates ONNX Runtime)
 from downpour._base import _check
+from downpour._evaluation import _exports
+from downpour._evaluation._comparison import Comparison
 from downpour._evaluation._report import Report
-from downpour._importance import Importance, ImportanceReport
-from downpour._recommend import _evaluate, _samples
+from downpour._evaluation._slices import Names
+from downpour._explanation import Explanation
+from downpour._importance import Groups, Importance, ImportanceReport
+from downpour._recommend import _samples
 from downpour._recommend._requests import Events, plain
 from downpour._recommend._samples import RankerSamples
 from downpour.data import _frames
 from downpour.data._source import Data, Source
-from downpour.errors import ModelError, UsageError
+from downpour.errors import DataError, ModelError, UsageError
+
+_log = logging.getLogger("downpour")
 
 Frame = TypeVar("Frame")
+_Result = TypeVar("_Result", Report, Comparison)
+
+_LOADED = "a result of downpour.load"
 
 
 class Input(NamedTuple):
@@ -166,12 +176,121 @@ class Model:
         report: DriftReport = json.loads(self.native.drift(self._stream(frame)))
         return report
 
+    def explain(self, row: object, output: str | None = None) -> Explanation:
+        """Shows what the model makes of each input of one row, which it scores once for each.
+
+        Args:
+            row: A dictionary or a pandas `Series` with one value for each column, or a frame with
+                one row. A `Series` of numbers may have turned its integers into floats.
+            output: The score to explain. Default: the first. For a multiclass label, that is the
+                probability of the most probable class.
+
+        Returns:
+            The `score`, and the `inputs`. Each has its `name`, `kind` and `value`, and the `change`
+            of the score if it is missing. A feature has its number of `keys`, and of those whose
+            row was `found`. A number has its `range` in training, and whether it `is_outside`.
+
+        Raises:
+            DataError: A column is absent, a value is invalid, or the model lacks that score.
+        """
+        output = None if output is None else _check.instance("output", output, str)
+        frame = _frames.of_row(row)
+        table = _frames.to_table(frame, self._names_in(frame), "row")
+        if len(table) != 1:
+            raise DataError(
+                f"row must be one row, got {len(table):,}; select one, as in frame[7:8]"
+            )
+        fields, in_training = self.native.explain(table.__arrow_c_stream__(), output)
+        return Explanation(json.loads(fields), in_training)
+
+    def evaluate(
+        self,
+        data: Data,
+        *,
+        k: int | Sequence[int] | None = None,
+        slices: Names = None,
+        unseen: Names = None,
+        sampled: bool = False,
+        batch_size: int | None = None,
+    ) -> Report:
+        """Scores the model on all of `data`, as `Job.evaluate` does, on all cores.
+
+        The arguments and the report are those of `Job.evaluate`. It covers the labels after which
+        an output is named. For a retriever, use `Recommender.evaluate`.
+
+        Raises:
+            DataError: A column is absent, a value is invalid, or no row meets the schema's `where`.
+            UsageError: The model predicts no label, or an argument does not fit it or the data.
+
+        Examples:
+            >>> job = cluster.job("evaluated")
+            >>> history = job.fit(Net(), "clicks.csv", schema)
+            >>> summary = job.export("evaluated")
+            >>> report = downpour.load("evaluated").evaluate("clicks.csv", slices="item")
+            >>> report["samples"], report["slices"][0]["value"]
+            (4, 'book')
+        """
+        fields = self._evaluate(None, data, k, (slices, unseen), sampled, None, batch_size)
+        return _logged(Report(fields))
+
+    def compare(
+        self,
+        baseline: "Model",
+        data: Data,
+        *,
+        by: str | None = None,
+        k: int | Sequence[int] | None = None,
+        slices: Names = None,
+        unseen: Names = None,
+        sampled: bool = False,
+        batch_size: int | None = None,
+    ) -> Comparison:
+        """Scores this model and `baseline` on the same rows, with an interval for each difference.
+
+        This model's schema decides which rows count and how much, and which IDs are `unseen`
+        (docs/reference/evaluation.md#comparisons). The other arguments are those of `evaluate`.
+
+        Args:
+            baseline: A model that predicts at least one of the same labels, from any columns.
+            by: The column whose values are independent of each other. Default: the schema's `user`,
+                or else a key column that is named like `user_id`, or else the `group`. Without any,
+                the rows count as independent, and the intervals are too narrow if they are not.
+
+        Raises:
+            UsageError: The models have no label in common, or define one differently.
+        """
+        other = _check.instance("baseline", baseline, Model, _LOADED).native
+        fields = self._evaluate(other, data, k, (slices, unseen), sampled, by, batch_size)
+        return _logged(Comparison(fields))
+
+    def _evaluate(
+        self,
+        baseline: _native.Model | None,
+        data: Data,
+        k: int | Sequence[int] | None,
+        slicing: tuple[Names, Names],
+        sampled: bool,
+        by: str | None,
+        batch_size: int | None,
+    ) -> dict[str, object]:
+        models = [self.native] if baseline is None else [self.native, baseline]
+        read = self.native.schema().columns()
+        required = [column.name for column in self.inputs if column.name in read]
+        _source, options = _exports.prepare(
+            data, models, required, k, slicing, sampled=sampled, by=by, batch_size=batch_size
+        )
+        fields: dict[str, object] = json.loads(
+            _native.evaluate_labels(self.native, baseline, options)
+        )
+        return fields
+
     def importance(
         self,
         frame: object,
         label: str | None = None,
         *,
         metric: str | None = None,
+        groups: Groups | None = None,
         repeats: int = 5,
         seed: int = 0,
     ) -> ImportanceReport:
@@ -185,6 +304,8 @@ class Model:
             label: The label to score. Default: the first.
             metric: "logloss" (default) or "auc" for a binary or a multiclass label. A regression
                 has "rmse", and a ranking objective has "ndcg@10".
+            groups: Lists of columns by name, such as `{"place": ["city", "zip"]}`. Each is shuffled
+                as one, so that its columns cannot stand in for each other. They may overlap.
             repeats: The number of shuffles of each column, at least 2.
             seed: The seed of the shuffles.
 
@@ -208,12 +329,16 @@ class Model:
         """
         repeats = _check.integer("repeats", repeats, 2)
         seed = _check.integer("seed", seed, 0, 2**64 - 1)
-        return Importance(self.native, label, metric).measure(frame, repeats, seed)
+        if not isinstance(groups, Mapping | None):
+            raise TypeError(f"groups must be a dictionary of lists, got {type(groups).__name__}")
+        return Importance(self.native, label, metric).measure(frame, groups or {}, repeats, seed)
 
     def _stream(self, frame: object, outputs: Sequence[int] = ()) -> object:
+        return _frames.select(frame, self._names_in(frame, outputs)).__arrow_c_stream__()
+
+    def _names_in(self, frame: object, outputs: Sequence[int] = ()) -> list[str]:
         present = _frames.column_names(frame, "frame")
-        names = _frames.spellings(self.native.columns_for(outputs), self._aliases, present)
-        return _frames.select(frame, names).__arrow_c_stream__()
+        return _frames.spellings(self.native.columns_for(outputs), self._aliases, present)
 
     def __reduce__(self) -> tuple[Callable[[str, str], "Model"], tuple[str, str]]:
         return _reload, (self.path, self.version)
@@ -253,14 +378,13 @@ class Recommender:
     def __init__(
         self, model: Model, catalog: Data, *, id: str | None = None, ranker: Model | None = None
     ) -> None:
-        expected = "a result of downpour.load"
-        _check.instance("model", model, Model, expected)
+        _check.instance("model", model, Model, _LOADED)
         second = (
-            None if ranker is None else _check.instance("ranker", ranker, Model, expected).native
+            None if ranker is None else _check.instance("ranker", ranker, Model, _LOADED).native
         )
         source = Source("catalog", catalog)
         self._ranker = None if ranker is None else ranker.job
-        self._models = [model.native, *([] if second is None else [second])]
+        self.native_models = [model.native, *([] if second is None else [second])]
         self.native = _native.Recommender(model.native, second, source.paths, id)
         self.unseen = dict(self.native.unseen())
 
@@ -293,6 +417,8 @@ class Recommender:
         k: int | Sequence[int] = 10,
         *,
         exclude: Data | None = None,
+        slices: Names = None,
+        unseen: Names = None,
         **request: object,
     ) -> Report:
         """Scores the lists that `recommend` returns, with the metrics of a retriever.
@@ -303,10 +429,12 @@ class Recommender:
         Args:
             data: Files or a frame with the catalog's column of IDs and the users' columns. If it
                 has the first label of `model`, only rows in which that is above 0 count.
-            k: The cutoffs of `recall@k`, `ndcg@k` and `hr@k`.
+            k: The cutoffs of the metrics, such as `recall@k` and `catalog_coverage@k`.
             exclude: Data with the items that users have already seen, such as the training data.
                 Those and the items of a row's history are then neither recommended nor counted.
                 Default: nothing is left out, not even a history.
+            slices: As for `Job.evaluate`.
+            unseen: As for `Job.evaluate`, with the tables of `model`.
             **request: The fields `filter`, `retrieve` and `output`, as for `recommend`.
 
         Returns:
@@ -318,15 +446,52 @@ class Recommender:
         Raises:
             DataError: A column is absent, a value is invalid, or no row counts.
         """
-        given = k if isinstance(k, Sequence) else [k]
-        cutoffs = [_check.integer("k", cutoff, 1) for cutoff in given]
-        if not cutoffs:
-            raise ValueError("k must have at least one cutoff")
+        return Report(self._evaluate(None, data, k, exclude, (slices, unseen), None, request))
+
+    def compare(
+        self,
+        baseline: "Recommender",
+        data: Data,
+        k: int | Sequence[int] = 10,
+        *,
+        by: str | None = None,
+        exclude: Data | None = None,
+        slices: Names = None,
+        unseen: Names = None,
+        **request: object,
+    ) -> Comparison:
+        """Scores these lists and those of `baseline`, with an interval for each difference.
+
+        Both get the same requests, and must have the same catalog. If only one has a ranker,
+        `retrieve` and `output` apply to that. `by` is as in `Model.compare`, and the other
+        arguments are those of `evaluate`.
+        """
+        _check.instance("baseline", baseline, Recommender, "a downpour.Recommender")
+        return Comparison(self._evaluate(baseline, data, k, exclude, (slices, unseen), by, request))
+
+    def _evaluate(
+        self,
+        baseline: "Recommender | None",
+        data: Data,
+        k: int | Sequence[int],
+        exclude: Data | None,
+        slicing: tuple[Names, Names],
+        by: str | None,
+        request: Mapping[str, object],
+    ) -> dict[str, object]:
         for name in request.keys() - {"filter", "retrieve", "output"}:
-            raise TypeError(f"evaluate has no argument {name!r}")
-        events = Events(self.native, self._models, data, exclude)
+            raise TypeError(f"an evaluation has no argument {name!r}")
         fields = {name: plain(value) for name, value in request.items() if value is not None}
-        return _evaluate.evaluate(self.native, events, cutoffs, self._ranker, fields)
+        models = self.native_models + ([] if baseline is None else baseline.native_models)
+        item = [self.native.id_column()]
+        _source, options = _exports.prepare(data, models, item, k, slicing, by=by)
+        seen = None if exclude is None else _exports.open_data("exclude", exclude, models, item)
+        other = None if baseline is None else baseline.native
+        paths = None if seen is None else seen.paths
+        result: dict[str, object] = json.loads(
+            _native.evaluate_lists(self.native, other, options, paths, fields)
+        )
+        return result
 
     def write_samples(
         self,
@@ -369,9 +534,9 @@ class Recommender:
         retrieve = _check.integer("retrieve", retrieve, 2)
         negatives = _check.integer("negatives", negatives, 1)
         keep = [keep] if isinstance(keep, str) else list(keep)
-        events = Events(self.native, self._models[:1], data, exclude, keep)
+        events = Events(self.native, self.native_models[0], data, exclude, keep)
         seed = _check.integer("seed", seed)
-        return _samples.write(events, Path(directory), keep, retrieve, negatives, seed)
+        return _samples.write(events, Path(directory), retrieve, negatives, seed)
 
 
 def load(path: str | os.PathLike[str]) -> Model:
@@ -385,6 +550,12 @@ def load(path: str | os.PathLike[str]) -> Model:
         ModelError: The export is absent or damaged, or it cannot score raw columns.
     """
     return Model(path)
+
+
+def _logged(result: _Result) -> _Result:
+    for message in result.get("warnings", ()):
+        _log.warning("%s", message)
+    return result
 
 
 def _reload(path: str, version: str) -> Model:

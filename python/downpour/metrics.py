@@ -11,6 +11,7 @@ sample's class. `accuracy`, `auc`, `average_precision`, `log_loss`, `macro_f1` a
 
 import math
 import warnings
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypedDict
 
 import numpy as np
@@ -26,8 +27,11 @@ __all__ = [
     "auc",
     "average_precision",
     "calibration",
+    "catalog_coverage",
     "log_loss",
     "macro_f1",
+    "mean_average_precision",
+    "mrr",
     "ndcg",
     "normalized_entropy",
     "recall",
@@ -115,7 +119,14 @@ def calibration(logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None 
     return _metric("calibration", "logits", logits, labels, weights)
 
 
-def recall(scores: ArrayLike, labels: ArrayLike, k: int = 10, *, users: Ids | None = None) -> float:
+def recall(
+    scores: ArrayLike,
+    labels: ArrayLike,
+    k: int = 10,
+    *,
+    users: Ids | None = None,
+    weights: ArrayLike | None = None,
+) -> float:
     """Returns the mean share of a user's relevant items that are among the `k` highest scores.
 
     A tie counts against the relevant item. Users without a relevant item are left out.
@@ -126,15 +137,24 @@ def recall(scores: ArrayLike, labels: ArrayLike, k: int = 10, *, users: Ids | No
             rating. NaN excludes an item.
         k: The length of each user's list.
         users: The user of each sample, as integers or strings.
+        weights: In the shape of `scores`. A list then counts with the mean weight of its relevant
+            items, by their labels, and an item with the weight 0 is excluded.
 
     Examples:
         >>> downpour.metrics.recall([[0.9, 0.5, 0.1]], [[1, 0, 1]], k=2)
         0.5
     """
-    return _at_k("recall", scores, labels, k, users)
+    return _at_k("recall", scores, labels, k, users, weights)
 
 
-def ndcg(scores: ArrayLike, labels: ArrayLike, k: int = 10, *, users: Ids | None = None) -> float:
+def ndcg(
+    scores: ArrayLike,
+    labels: ArrayLike,
+    k: int = 10,
+    *,
+    users: Ids | None = None,
+    weights: ArrayLike | None = None,
+) -> float:
     """Returns the mean normalized discounted cumulative gain, with the arguments of `recall`.
 
     A relevant item at position `p`, from 1 to `k`, gains `label / log2(p + 1)`, as in scikit-learn.
@@ -146,7 +166,72 @@ def ndcg(scores: ArrayLike, labels: ArrayLike, k: int = 10, *, users: Ids | None
         >>> downpour.metrics.ndcg([0.9, 0.5, 0.1], [0, 0, 1], users=["ada", "ada", "ada"])
         0.5
     """
-    return _at_k("ndcg", scores, labels, k, users)
+    return _at_k("ndcg", scores, labels, k, users, weights)
+
+
+def mrr(
+    scores: ArrayLike,
+    labels: ArrayLike,
+    k: int = 10,
+    *,
+    users: Ids | None = None,
+    weights: ArrayLike | None = None,
+) -> float:
+    """Returns the mean reciprocal rank, with the arguments of `recall`.
+
+    A user gains 1 / position of the first relevant item, or 0 if that is beyond `k`.
+
+    Examples:
+        >>> downpour.metrics.mrr([[0.9, 0.5, 0.1]], [[0, 1, 1]])
+        0.5
+    """
+    return _at_k("mrr", scores, labels, k, users, weights)
+
+
+def mean_average_precision(
+    scores: ArrayLike,
+    labels: ArrayLike,
+    k: int = 10,
+    *,
+    users: Ids | None = None,
+    weights: ArrayLike | None = None,
+) -> float:
+    """Returns the MAP at `k`, with the arguments of `recall`.
+
+    A user gains the sum of the precisions at the relevant items among the first `k`, divided by the
+    number of all relevant items, as in `trec_eval` and `ranx`.
+
+    Examples:
+        >>> downpour.metrics.mean_average_precision([[0.9, 0.5, 0.1]], [[0, 1, 1]], k=2)
+        0.25
+    """
+    return _at_k("map", scores, labels, k, users, weights)
+
+
+def catalog_coverage(scores: ArrayLike, k: int = 10) -> float:
+    """Returns the share of the items that are among the `k` highest scores of any user.
+
+    Args:
+        scores: Shape `[users, items]`. NaN excludes an item, and of equal ones the first wins.
+        k: The length of each user's list.
+
+    Examples:
+        >>> downpour.metrics.catalog_coverage([[4, 3, 2, 1], [4, 2, 3, 1]], k=2)
+        0.75
+    """
+    k = _check.integer("k", k, 1)
+    scores = _floats("scores", scores)
+    if scores.ndim != 2 or np.isnan(scores).all():
+        raise ValueError(
+            f"scores must have numbers in shape [users, items], got {list(scores.shape)}"
+        )
+    best = np.argsort(-scores, axis=1, kind="stable")[:, :k]
+    coverage = _native.CatalogCoverage(scores.shape[1])
+    listed = np.where(np.isnan(np.take_along_axis(scores, best, 1)), -1, best)
+    coverage.add(listed.ravel(), best.shape[1])
+    [share] = coverage.by_name([k]).values()
+    assert share is not None
+    return share
 
 
 def accuracy(logits: ArrayLike, labels: ArrayLike, weights: ArrayLike | None = None) -> float:
@@ -229,8 +314,18 @@ def _users(users: Ids, count: int) -> Keys:
     return keys
 
 
-def _at_k(metric: str, scores: ArrayLike, labels: ArrayLike, k: int, users: Ids | None) -> float:
+def _at_k(
+    metric: str,
+    scores: ArrayLike,
+    labels: ArrayLike,
+    k: int,
+    users: Ids | None,
+    weights: ArrayLike | None,
+) -> float:
     k = _check.integer("k", k, 1)
+    weights = (
+        np.ones_like(_floats("scores", scores)) if weights is None else _floats("weights", weights)
+    )
     if users is None:
         scores = _floats("scores", scores)
         labels = _floats("labels", labels)
@@ -239,12 +334,22 @@ def _at_k(metric: str, scores: ArrayLike, labels: ArrayLike, k: int, users: Ids 
                 f"without `users`, scores and labels must have shape [users, items], got "
                 f"{list(scores.shape)} and {list(labels.shape)}"
             )
+        if weights.shape != scores.shape:
+            raise ValueError(
+                f"weights must have shape {list(scores.shape)}, got {list(weights.shape)}"
+            )
+        weights = weights.ravel()
         users = np.arange(len(scores)).repeat(scores.shape[1])
         scores = scores.ravel()
         labels = labels.ravel()
     scores = _column("scores", scores)
     ranking = _native.Ranking([k])
-    rank_lists(ranking, scores, _column("labels", labels, len(scores)), _users(users, len(scores)))
+    columns = (
+        scores,
+        _column("labels", labels, len(scores)),
+        _column("weights", weights, len(scores)),
+    )
+    _rank_lists(ranking, columns, _users(users, len(scores)))
     value = ranking.by_name()[f"{metric}@{k}"]
     if value is None:
         message = f"{metric} is undefined, because no user has a relevant item"
@@ -252,18 +357,20 @@ def _at_k(metric: str, scores: ArrayLike, labels: ArrayLike, k: int, users: Ids 
     return math.nan if value is None else value
 
 
-def rank_lists(
-    ranking: _native.Ranking, scores: NDArray[np.float32], grades: NDArray[np.float32], owners: Keys
+def _rank_lists(
+    ranking: _native.Ranking, columns: Sequence[NDArray[np.float32]], owners: Keys
 ) -> None:
-    # `Job.evaluate` shares this. A docstring would put it into the API reference.
-    known = np.flatnonzero(~np.isnan(grades))
+    scores, grades, weights = columns
+    if not (np.isfinite(weights) & (weights >= 0)).all():
+        raise ValueError("weights has a value that is negative or not finite")
+    known = np.flatnonzero(~np.isnan(grades) & (weights > 0))
     if np.isnan(scores[known]).any():
         raise ValueError("scores has a value that is NaN")
     if np.isposinf(grades).any():
         raise ValueError("labels has a value that is not finite")
     order = known[owners[known].argsort()]
     _, lengths = np.unique(owners[order], return_counts=True)
-    ranking.add_lists(scores[order], grades[order], lengths)
+    ranking.add_lists([column[order] for column in columns], lengths)
 
 
 class _Coverage(TypedDict, total=False):
@@ -281,12 +388,14 @@ class _Ranked(NamedTuple):
     coverage: dict[str, _Coverage]
 
 
-def ranking_report(ranking: _native.Ranking, unit: str) -> _Ranked:
+def ranking_report(
+    ranking: _native.Ranking, unit: str, others: Mapping[str, float | None]
+) -> _Ranked:
     counts = ranking.coverage()
     coverage = _Coverage(unit=unit, covered=counts.covered, left_out=counts.left_out)
     if counts.reasons:
         coverage["reasons"] = counts.reasons
     if counts.undefined is not None:
         coverage["undefined"] = counts.undefined
-    values = ranking.by_name()
+    values = {**ranking.by_name(), **others}
     return _Ranked(values, {name: coverage.copy() for name in values})

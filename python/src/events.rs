@@ -168,11 +168,7 @@ impl LoopEnd {
     }
 
     pub(crate) fn of_evaluation(report: &metrics::Report) -> Self {
-        let mut metrics = serde_json::json!(report);
-        if !report.calibration_curve.is_empty() {
-            metrics["calibration_curve"] = serde_json::json!(report.calibration_curve);
-        }
-        Self { metrics: Some(metrics.to_string()), ..Self::default() }
+        Self { metrics: Some(report.to_json().to_string()), ..Self::default() }
     }
 
     pub(crate) fn of_training(steps: &Steps, is_step_void: bool) -> Self {

@@ -13,12 +13,12 @@ use parking_lot::Mutex;
 use pyo3::prelude::*;
 use serde_json::json;
 
-use crate::arrays::{FloatsIn, KeysIn, to_keys, to_vec};
+use crate::arrays::{Array, FloatsIn, KeysIn, to_keys, to_vec};
 use crate::data::Schema;
 use crate::error::usage;
 use crate::events::{Event, Loaded, LoopEnd, ValidationDue};
 use crate::job::{ComputationIn, Job, Shared, to_computation};
-use crate::metrics::Slices;
+use crate::metrics::{Breakdown, Slicer, code_arrays, to_codes};
 use crate::spec::Json;
 use crate::wait::{Local, wait, wait_polling};
 
@@ -397,18 +397,30 @@ impl Loop {
         })
     }
 
-    /// Adds the model's outputs for the current batch of an evaluation to its metrics, and to those
-    /// of `slices`, for which each row has a code in each column.
+    /// Returns the codes of the current batch of an evaluation, for each column of `slicer`.
+    fn slice<'py>(&self, py: Python<'py>, slicer: &Slicer) -> PyResult<Vec<Array<'py, i64>>> {
+        let slicer = slicer.0.clone();
+        let codes = self.with(py, move |running, shared| {
+            let Running::Evaluating(evaluating) = running else { return Ok(Vec::new()) };
+            let Some(step) = &evaluating.0 else { return Ok(Vec::new()) };
+            let variables = shared.job.variables();
+            slicer.lock().add(step.batch(), |table, keys| variables.missing_keys(table, keys))
+        })?;
+        Ok(code_arrays(py, codes))
+    }
+
+    /// Adds the model's outputs for the current batch of an evaluation to its metrics, and to
+    /// `breakdown`, for which each row has one of the `codes` in each column.
     fn score(
         &self,
         py: Python<'_>,
         outputs: FloatsIn<'_>,
         kinds: Vec<String>,
-        slices: Option<(PyRef<'_, Slices>, Vec<KeysIn<'_>>)>,
+        breakdown: &Breakdown,
+        codes: Vec<KeysIn<'_>>,
     ) -> PyResult<()> {
         let outputs = to_vec(&outputs);
-        let slices =
-            slices.map(|(own, codes)| (own.0.clone(), Vec::from_iter(codes.iter().map(to_keys))));
+        let (sums, codes) = (breakdown.sums.clone(), Vec::from_iter(codes.iter().map(to_codes)));
         self.with(py, move |running, _| {
             let Running::Evaluating(evaluating) = running else { return Ok(()) };
             let (step, evaluation) = &mut **evaluating;
@@ -416,8 +428,9 @@ impl Loop {
             evaluation.scorer.expect(&kinds);
             let Some(batch) = step.as_ref().map(Step::batch) else { return Ok(()) };
             evaluation.scorer.add(batch, &outputs)?;
-            let Some((slices, codes)) = slices else { return Ok(()) };
-            slices.lock().add(&evaluation.scorer, batch, &outputs, &codes)
+            let mut sums = sums.lock();
+            sums.iter_mut()
+                .try_for_each(|sums| sums.add(&evaluation.scorer, batch, &outputs, &codes))
         })
     }
 

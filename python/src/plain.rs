@@ -24,7 +24,7 @@ use pyo3::types::PyCapsule;
 
 use crate::data::Schema;
 use crate::error::raise;
-use crate::wait::{Local, wait};
+use crate::wait::Local;
 
 /// The size from which batches are handed over. Each call costs DuckDB about a millisecond.
 const HANDOVER_BYTES: usize = 4 << 20;
@@ -117,32 +117,6 @@ impl PlainReader {
             Ok(receiver.lock().recv().expect("the reader reports its end")?)
         })
     }
-}
-
-/// Reads those of `columns` that the files have, as they are stored. `schema` gives the `[file]`
-/// settings. Returns `None` if there is no row.
-#[pyfunction]
-pub(crate) fn read_stored(
-    py: Python<'_>,
-    paths: Vec<String>,
-    schema: &Schema,
-    columns: Vec<String>,
-) -> PyResult<Option<PlainRows>> {
-    let schema = schema.0.clone();
-    let read = move || -> Result<Vec<RecordBatch>> {
-        let file = &schema.spec().file;
-        let columns = Vec::from_iter(columns.iter().map(String::as_str));
-        let names = Unlabeled::present(&paths, &schema, file, &columns)?;
-        let data = Unlabeled::open(&paths, &schema, file, &names, &names)?;
-        let fields = Arc::new(arrow_schema::Schema::new(data.kept().clone()));
-        let batch = |rows: Result<Rows>| {
-            RecordBatch::try_new(fields.clone(), rows?.kept)
-                .map_err(|error| Error::file(paths.join(", "), error))
-        };
-        data.rows()?.map(batch).collect()
-    };
-    let batches = wait(py, move || Ok(read()?))?;
-    Ok((!batches.is_empty()).then(|| PlainRows::of(batches)))
 }
 
 /// Returns the bytes of a size such as `2GiB`.

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use arrow_array::RecordBatchReader as _;
 use arrow_array::ffi_stream::{FFI_ArrowArrayStream, RecordBatchStreamReader};
 use arrow_schema::ArrowError;
-use downpour_predict::recommend::{Catalog, Index, Item, Request};
-use downpour_predict::{ColumnKind, Error, Predictor, Tally};
+use downpour_evaluate::events::{Stages, user_columns};
+use downpour_predict::recommend::{Catalog, Index, Request};
+use downpour_predict::{ColumnKind, Error, ExplainedInput, Predictor, Tally};
 use pyo3::prelude::*;
 use pyo3::types::PyCapsule;
 use serde_json::json;
@@ -20,7 +22,7 @@ use crate::wait::wait;
 /// A loaded export. It owns no threads, so a forked process can use it too.
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct Model {
-    predictor: Arc<Predictor>,
+    pub(crate) predictor: Arc<Predictor>,
 }
 
 #[pymethods]
@@ -101,6 +103,24 @@ impl Model {
         Ok(values.into_iter().map(|values| array(stream.py(), values)).collect())
     }
 
+    /// Returns the explanation of a stream's only row as JSON, and a text for each of its inputs.
+    fn explain(
+        &self,
+        stream: &Bound<'_, PyCapsule>,
+        output: Option<&str>,
+    ) -> PyResult<(String, Vec<String>)> {
+        let py = stream.py();
+        let mut batches =
+            RecordBatchStreamReader::try_new(take(stream)?).map_err(unreadable(py))?;
+        let empty = arrow_array::RecordBatch::new_empty(batches.schema());
+        let row = batches.find(|batch| !batch.as_ref().is_ok_and(|batch| batch.num_rows() == 0));
+        let row = row.transpose().map_err(unreadable(py))?.unwrap_or(empty);
+        let explanation = py.detach(|| self.predictor.explain(&row, output));
+        let explanation = explanation.map_err(|error| to_exception(py, &error))?;
+        let texts = explanation.inputs.iter().map(ExplainedInput::in_training).collect();
+        Ok((json!(explanation).to_string(), texts))
+    }
+
     /// Returns the drift report and its alerts as JSON.
     fn drift(&self, stream: &Bound<'_, PyCapsule>) -> PyResult<String> {
         let mut tally = self.predictor.tally();
@@ -120,9 +140,7 @@ impl Model {
         mut tally: Option<&mut Tally>,
     ) -> PyResult<Vec<Vec<f32>>> {
         let py = stream.py();
-        let unreadable = |error: ArrowError| {
-            exception(py, "DataError", format!("input: cannot read its Arrow data: {error}"))
-        };
+        let unreadable = unreadable(py);
         let mut values = vec![Vec::new(); outputs.len()];
         let mut first_row = 1;
         let selection = self.predictor.selection(outputs);
@@ -186,34 +204,9 @@ impl Recommender {
         PlainRows::of(vec![self.index.catalog().items().clone()])
     }
 
-    /// Returns the catalog's row of each ID, or -1.
-    fn find(&self, py: Python<'_>, ids: Vec<String>) -> PyResult<Vec<i64>> {
-        let found = py.detach(|| self.index.catalog().find("data", &ids));
-        let found = found.map_err(|error| to_exception(py, &error.into()))?;
-        Ok(found.into_iter().map(|row| row.map_or(-1, i64::from)).collect())
-    }
-
-    fn popular(&self) -> Option<Vec<u32>> {
-        self.index.popular().map(Vec::from)
-    }
-
-    /// Takes a JSON array of requests. Returns the catalog's rows and the scores for each.
-    fn search(&self, py: Python<'_>, requests: &str) -> PyResult<Vec<(Vec<u32>, Vec<f32>)>> {
-        let requests: Vec<serde_json::Value> = serde_json::from_str(requests)
-            .map_err(|error| exception(py, "DataError", format!("{error}")))?;
-        let responses = py.detach(|| {
-            let with_ranker = |request: Request| {
-                let ranker = self.ranker.as_ref().filter(|_| request.ranker.is_some());
-                (request, ranker)
-            };
-            let parsed = requests.into_iter().map(|json| Request::parse(json).map(with_ranker));
-            self.index.recommend(&parsed.collect::<Result<Vec<_>, _>>()?)
-        });
-        let responses = responses.map_err(|error| to_exception(py, &error))?;
-        let hits = |items: &[Item]| {
-            items.iter().map(|item| (item.position, item.score.unwrap_or(f32::NAN))).unzip()
-        };
-        Ok(responses.iter().map(|response| hits(&response.items)).collect())
+    /// Returns the columns that a request to the first stage sends.
+    fn user_columns(&self) -> Vec<String> {
+        user_columns(&[&self.index])
     }
 
     /// Takes a request and returns its response, both as JSON.
@@ -226,6 +219,12 @@ impl Recommender {
     }
 }
 
+impl Recommender {
+    pub(crate) fn stages(&self) -> Stages<'_> {
+        (&self.index, self.ranker.as_ref())
+    }
+}
+
 /// Takes ownership of the stream in a capsule of the Arrow PyCapsule interface.
 #[allow(unsafe_code)]
 fn take(capsule: &Bound<'_, PyCapsule>) -> PyResult<FFI_ArrowArrayStream> {
@@ -235,6 +234,10 @@ fn take(capsule: &Bound<'_, PyCapsule>) -> PyResult<FFI_ArrowArrayStream> {
     Ok(unsafe { FFI_ArrowArrayStream::from_raw(pointer.as_ptr().cast()) })
 }
 
-fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
+fn unreadable(py: Python<'_>) -> impl Fn(ArrowError) -> PyErr + Copy {
+    move |error| exception(py, "DataError", format!("input: cannot read its Arrow data: {error}"))
+}
+
+pub(crate) fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
     exception(py, if error.is_bad_input() { "DataError" } else { "ModelError" }, error.to_string())
 }

@@ -189,3 +189,17 @@ def test_a_column_of_a_whole_list_moves_between_lists(job, tmp_path):
     assert min(found["price"], found["wish"]) > 0.1
     with pytest.raises(downpour.DataError, match="list is scattered"):
         model.importance(rows.sample(frac=1, random_state=0))
+
+
+def test_a_group_is_shuffled_as_one(model, frame):
+    single = {one["name"]: one for one in model.importance(frame, repeats=2)["features"]}
+    groups = {"both": ["strong", "medium"], "alone": "medium", "lists": ["counts"]}
+    found = {
+        one["name"]: one for one in model.importance(frame, groups=groups, repeats=2)["features"]
+    }
+    assert found.keys() == {*groups, "noise"} and found["noise"] == single["noise"]
+    assert found["alone"] == single["medium"] | {"name": "alone"}
+    assert found["lists"]["columns"] == ["tags", "counts"]
+    assert found["both"]["importance"] > single["strong"]["importance"]
+    with pytest.raises(ValueError, match=r"groups\['x'\] must name some of the model's columns"):
+        model.importance(frame, groups={"x": ["strong", "stars"]})

@@ -110,16 +110,13 @@ def evaluate(job, rows, schema, width=1, **options):
     return job.evaluate(rows, schema, predict, outputs="logits", progress=False, **options)
 
 
-def test_an_evaluation_beyond_a_limit_is_refused(job, monkeypatch):
+def test_an_evaluation_beyond_a_limit_is_refused(job):
     job.optimizer(downpour.nn.Embedding("item", 2))
     rows = rows_of(5000, day=np.arange(5000) % 66)
     with capped(), pytest.raises(UsageError, match="more than 1,000 values"):
         evaluate(job, rows.assign(day=rows.index), SCHEMA, slices="day")
     with capped(), pytest.raises(UsageError, match="1000 outputs exceed the limit of 65536"):
         evaluate(job, rows, SCHEMA | classes(1000), 1000, slices="day", batch_size=100)
-    monkeypatch.setattr("downpour._evaluation._rankings.USER_ROWS_MAX", 4999)
-    with capped(), pytest.raises(UsageError, match=r"more than 4,999.*`group`"):
-        evaluate(job, rows, SCHEMA | {"user": "user"}, k=3)
     assert evaluate(job, rows, SCHEMA | {"group": "user"}, k=10)["recall@10"] == 1
 
 

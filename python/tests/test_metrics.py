@@ -55,3 +55,19 @@ def test_ndcg_takes_grades_as_scikit_learn_does():
 def test_ties_put_the_lower_grade_first():
     backward = metrics.ndcg([[3, 2, 1]], [[0, 1, 5]])
     assert metrics.ndcg([[0, -0.0, 0]], [[5, 0, 1]]) == backward < 1
+
+
+def test_ranking_metrics_match_ranx():
+    """The values are those of `ranx.evaluate` 0.3.21 for the same labels and scores."""
+    cells = np.arange(600).reshape(30, 20)
+    scores, labels = np.sin(cells), (cells * 7 % 11 < 3) * (1 + cells % 3)
+    for metric, expected in (
+        (metrics.mrr, 0.6305555556),
+        (metrics.mean_average_precision, 0.1585185185),
+        (metrics.ndcg, 0.2651788880),
+    ):
+        assert metric(scores, labels, 5) == pytest.approx(expected, abs=1e-9)
+    weights = 1 + cells // 20 % 4
+    expected = reference.ndcg_score(labels, scores, k=5, sample_weight=weights[:, 0])
+    assert metrics.ndcg(scores, labels, 5, weights=weights) == pytest.approx(expected)
+    assert metrics.catalog_coverage([[3, np.nan, 1, 0], [np.nan, np.nan, 1, np.nan]], 2) == 0.5

@@ -10,7 +10,6 @@ import torch
 from sklearn import metrics
 
 import downpour
-from downpour._evaluation import _intervals
 
 ROWS = 1500
 SCHEMA = {
@@ -230,7 +229,7 @@ def test_a_retrievers_slice_equals_a_report_of_its_rows(job, monkeypatch):
     ]
     for column, value, is_member in cases:
         alone = job.evaluate(test[is_member], **options)
-        expected = {name: alone[name] for name in ("ndcg@5", "recall@5", "hr@5")}
+        expected = {name: alone[name] for name in ("ndcg@5", "recall@5", "hr@5", "mrr@5", "map@5")}
         assert by_value(report, column)[value]["metrics"] == pytest.approx(expected, abs=1e-6)
 
 
@@ -251,23 +250,3 @@ def test_what_cannot_be_sliced_is_refused(job):
     with pytest.raises(TypeError, match="unseen must be a name or a list of names, got bool"):
         evaluate(unseen=True)
     assert evaluate()["samples"] == ROWS
-
-
-@pytest.mark.parametrize(("positives", "negatives"), [(3, 40), (30, 30)])
-def test_the_interval_of_an_auc_covers_the_truth(positives, negatives):
-    random = np.random.default_rng(0)
-    # Two unit normal distributions at this distance have an AUC of 0.8.
-    high = random.normal(1.1902, size=(500, positives, 1))
-    areas = (high > random.normal(size=(500, 1, negatives))).mean((1, 2))
-    ends = np.array([_intervals.of_auc(area, positives, negatives) for area in areas.tolist()])
-    assert 0.92 < ((ends[:, 0] < 0.8) & (ends[:, 1] > 0.8)).mean() < 0.99
-
-
-def test_intervals_equal_published_values():
-    # Newcombe, "Two-sided confidence intervals for the single proportion", 1998.
-    assert _intervals.of_share(81 / 263, 263) == pytest.approx([0.2553, 0.3662], abs=1e-4)
-    assert _intervals.of_share(0, 20) == pytest.approx([0, 0.1611], abs=1e-4)
-    # Student's quantile for four degrees of freedom is 2.776.
-    losses = np.arange(1.0, 6.0)
-    ends = _intervals.of_loss([losses.sum(), losses.sum(), losses @ losses], 5, 5)
-    assert ends == pytest.approx([3 - 2.776 * 0.5**0.5, 3 + 2.776 * 0.5**0.5], abs=1e-3)

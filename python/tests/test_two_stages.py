@@ -1,5 +1,7 @@
 """Tests a ranker's samples from a retriever, and the evaluation of the lists that both make."""
 
+import json
+import subprocess
 from types import SimpleNamespace
 
 import numpy as np
@@ -29,7 +31,8 @@ def stages(cluster, tmp_path_factory):
         job.fit(model, data.train, epochs=4, progress=False)
         job.export(folder / "retriever")
         seen = [data.train, data.validation]
-        expected = job.evaluate(data.test, k=[5, 10], items=ITEMS, exclude=seen)
+        slicing = {"slices": "device", "unseen": "user"}
+        expected = job.evaluate(data.test, k=[5, 10], items=ITEMS, exclude=seen, **slicing)
     retriever = downpour.load(folder / "retriever")
     alone = downpour.Recommender(retriever, ITEMS)
     options = {"exclude": data.train, "keep": ["device"], "retrieve": 40, "negatives": 7}
@@ -47,10 +50,48 @@ def stages(cluster, tmp_path_factory):
 
 def test_a_retriever_has_the_metrics_of_its_job(stages):
     report = stages.alone.evaluate(stages.data.test, [5, 10], exclude=stages.seen)
-    for name in ("recall@5", "ndcg@10", "hr@10"):
+    for name in ("recall@5", "ndcg@10", "hr@10", "mrr@5", "map@10", "catalog_coverage@5"):
         assert report[name] == pytest.approx(stages.expected[name], abs=1e-6)
         assert report["popularity"][name] == pytest.approx(stages.expected["popularity"][name])
     assert "retriever" not in report
+
+
+def test_a_retrievers_slices_and_coverage_equal_an_own_count(stages):
+    report = stages.alone.evaluate(stages.data.test, [5, 10], exclude=stages.seen, **stages.slicing)
+    for found, expected in zip(report["slices"], stages.expected["slices"], strict=True):
+        assert found["value"] == expected["value"]
+        assert found["metrics"] == pytest.approx(expected["metrics"], abs=1e-6)
+    test = pd.read_parquet(stages.data.test)[:9]
+    requests = test[["user", "history"]].to_dict("records")
+    shown = {item["id"] for user in requests for item in stages.alone.recommend(user, 3)["items"]}
+    assert stages.alone.evaluate(test, 3)["catalog_coverage@3"] == len(shown) / len(ITEMS)
+    with pytest.raises(downpour.UsageError, match="A retriever needs a catalog"):
+        stages.retriever.evaluate(test)
+    inputs = stages.retriever.explain({"user": 4, "history": [41, 999], "item": 43})["inputs"]
+    assert [(one["found"], one["keys"]) for one in inputs if one["name"] == "history"] == [(1, 2)]
+
+
+def test_two_stages_are_compared_with_one(stages, tmp_path):
+    options = {"exclude": stages.seen, "retrieve": 40, "slices": "device"}
+    comparison = stages.both.compare(stages.alone, stages.data.test, **options)
+    recall = comparison["differences"]["recall@10"]
+    assert recall["baseline"] == pytest.approx(stages.expected["recall@10"])
+    assert (comparison["by"], recall["verdict"], len(comparison["slices"])) == ("user", "better", 2)
+    assert comparison["differences"]["catalog_coverage@10"]["interval"] is None
+    ITEMS.to_csv(tmp_path / "items.csv", index=False)
+    command = ["psctl", "compare", "--model", stages.retriever.path, "--retrieve=40"]
+    command += ["--ranker", stages.ranker.path, "--baseline", stages.retriever.path, "-o", "json"]
+    command += ["--items", tmp_path / "items.csv", "--data", stages.data.test]
+    printed = json.loads(subprocess.check_output([*command, "--exclude", *stages.seen]))
+    assert printed["differences"] == comparison["differences"]
+    with pytest.raises(downpour.UsageError, match="the same catalog"):
+        stages.alone.compare(downpour.Recommender(stages.retriever, ITEMS[1:]), stages.data.test)
+
+
+def test_events_beyond_their_limit_are_refused(stages, monkeypatch):
+    monkeypatch.setattr("downpour._evaluation._exports.EVENT_BYTES_MAX", 1 << 12)
+    with pytest.raises(downpour.UsageError, match=r"first \d+ events exceed the limit"):
+        stages.alone.evaluate(stages.data.test)
 
 
 def test_samples_are_the_candidates_of_each_request(stages):

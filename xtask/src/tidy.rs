@@ -55,11 +55,12 @@ const UNSIMULATED: [(&str, &str); 5] = [
 const UNSIMULATED_MARKER: &str = concat!("tidy: ", "not simulated: ");
 
 /// Libraries whose messages also reach users of Python and of the Rust SDK, who have no flags.
-const LIBRARIES: [&str; 11] = [
+const LIBRARIES: [&str; 12] = [
     "crates/checkpoint/src",
     "crates/client/src",
     "crates/data/src",
     "crates/engine/src",
+    "crates/evaluate/src",
     "crates/features/src",
     "crates/mlflow/src",
     "crates/mlflow/tracking/src",

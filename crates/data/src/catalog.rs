@@ -156,6 +156,12 @@ impl Catalog {
         Ok(keys.iter().map(|key| self.positions.get(key).copied()).collect())
     }
 
+    /// Returns true if `other` has the same items at the same positions.
+    #[must_use]
+    pub fn has_items_of(&self, other: &Self) -> bool {
+        self.keys == other.keys
+    }
+
     /// Returns the position that an item has in another version of the catalog.
     #[must_use]
     pub fn position_in(&self, other: &Self, item: u32) -> Option<u32> {
@@ -179,17 +185,7 @@ impl Catalog {
     /// Returns an item's value in a column. Times and other types that JSON lacks become text.
     #[must_use]
     pub fn value(&self, column: usize, item: u32) -> Value {
-        let array = self.items.column(column);
-        let row = item as usize;
-        if is_uuid(self.items.schema_ref().field(column))
-            && let Some(uuids) = array.as_fixed_size_binary_opt()
-            && uuids.is_valid(row)
-        {
-            let mut text = String::new();
-            write_uuid(uuids.value(row), &mut text);
-            return text.into();
-        }
-        to_json(array, row)
+        json_value(&self.items, column, item as usize)
     }
 
     /// Returns for each item whether it satisfies a condition, or else what is wrong with that.
@@ -268,6 +264,21 @@ fn hash(hasher: &Encoder, split: &Arc<Split>, chunk: &Chunk) -> Result<Vec<u64>>
         row: row_in_file(split, chunk.rows[row]),
         reason: "the item's ID is missing or is a list; give it one value".into(),
     })
+}
+
+/// Returns one value of a batch. Times and other types that JSON lacks become text.
+#[must_use]
+pub fn json_value(batch: &RecordBatch, column: usize, row: usize) -> Value {
+    let array = batch.column(column);
+    if is_uuid(batch.schema_ref().field(column))
+        && let Some(uuids) = array.as_fixed_size_binary_opt()
+        && uuids.is_valid(row)
+    {
+        let mut text = String::new();
+        write_uuid(uuids.value(row), &mut text);
+        return text.into();
+    }
+    to_json(array, row)
 }
 
 fn to_json(array: &dyn Array, row: usize) -> Value {

@@ -44,7 +44,7 @@ mod vectors;
 
 pub use arrow_array::RecordBatch;
 pub use batches::Batches;
-pub use catalog::Catalog;
+pub use catalog::{Catalog, json_value};
 pub use check::{CheckOptions, DataCheck, InputWatcher, LabelUse, LargeValues};
 pub use ids::IdFiles;
 pub use order::{RowOrder, SplitOrder};

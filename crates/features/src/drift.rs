@@ -25,6 +25,9 @@ const UNSEEN_MARGIN: f64 = 0.2;
 const ROWS_MIN: u64 = 100;
 /// Numbers are split at the training deciles.
 const QUANTILES: usize = 10;
+/// The share of its size by which an edge is moved, because a score can differ in its last digits
+/// from one batch size or machine to the next.
+pub const EDGE_SLACK: f32 = 1e-5;
 /// The most frequent keys get a bin each, if they have at least 1% of the occurrences.
 const FREQUENT_KEYS_MAX: usize = 16;
 /// All other keys are hashed into this many bins.
@@ -311,6 +314,14 @@ impl Profile {
         self.features.iter().chain(&self.numbers).chain(&self.scores)
     }
 
+    /// Returns the lowest and the highest input that the sample had for the schema's number at
+    /// `index`, or for all numbers of its list. They may be too wide by [`EDGE_SLACK`].
+    #[must_use]
+    pub fn range(&self, index: usize) -> Option<[f32; 2]> {
+        let edges = &self.numbers.iter().find(|number| number.at.contains(&index))?.edges;
+        Some([*edges.first()?, *edges.last()?])
+    }
+
     /// Returns true if `other` describes the same features and outputs.
     #[must_use]
     pub fn fits(&self, other: &Self) -> bool {
@@ -440,8 +451,7 @@ fn edges(values: impl Iterator<Item = f32>) -> Vec<f32> {
     for step in (1..=QUANTILES).take_while(|_| !sorted.is_empty()) {
         let edge = sorted[(sorted.len() - 1) * step / QUANTILES];
         let ties = sorted.partition_point(|&x| x <= edge) - sorted.partition_point(|&x| x < edge);
-        // A score can differ in its last digits from one batch size or machine to the next.
-        let slack = edge.abs() * 1e-5;
+        let slack = edge.abs() * EDGE_SLACK;
         if ties * 2 * QUANTILES >= sorted.len() {
             edges.push((edge - slack).next_down());
         }

@@ -42,6 +42,8 @@ mod tests;
 
 use std::fmt::Display;
 
+use arrow_array::{ArrayRef, RecordBatch};
+use arrow_schema::{Field, Schema};
 pub use downpour_checkpoint::channel;
 pub use downpour_features::Encoded;
 pub use downpour_features::drift::{Drift, Report, Tally};
@@ -50,7 +52,7 @@ pub use export::Interruptible;
 pub use fetch::{RowSource, TableKeys, TableRows};
 pub use follow::{Connect, Follower, Pace};
 pub use onnx::{Graph, Output, probe};
-pub use predictor::{Predictions, Predictor, Ready, Selection};
+pub use predictor::{ExplainedInput, Explanation, Predictions, Predictor, Ready, Selection};
 pub use scratch::Scratch;
 pub use slice::{Placement, TableLayout};
 pub use table::set_row_memory;
@@ -139,6 +141,12 @@ impl Error {
     fn io(path: impl AsRef<std::path::Path>) -> impl Fn(std::io::Error) -> Self {
         move |source| Self::Io { path: path.as_ref().display().to_string(), source }
     }
+}
+
+fn batch_of(columns: Vec<(Field, ArrayRef)>) -> Result<RecordBatch> {
+    let (fields, arrays): (Vec<Field>, Vec<ArrayRef>) = columns.into_iter().unzip();
+    RecordBatch::try_new(Schema::new(fields).into(), arrays)
+        .map_err(|error| Error::model("input", error))
 }
 
 /// Runs CPU-heavy work outside of the async runtime.

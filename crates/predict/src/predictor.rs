@@ -1,4 +1,6 @@
 mod candidates;
+mod explain;
+mod inspect;
 mod pieces;
 mod selection;
 mod split;
@@ -17,6 +19,7 @@ use downpour_features::{Chunk, Encoded, Encoder, Number, Schema, Split};
 use downpour_model::export::{Damage, Export, Features, columns};
 use downpour_model::signature::Signature;
 
+pub use self::explain::{ExplainedInput, Explanation};
 pub use self::selection::Selection;
 use crate::drift::empty_profile;
 use crate::export::PROFILE_FILE;
@@ -78,8 +81,12 @@ impl Ready<'_> {
     /// Fails if the network fails or a row is damaged. Then `tally` is unchanged.
     pub fn run(self, tally: Option<&mut Tally>) -> Result<Predictions> {
         match self.work {
-            Work::Batches(all) => self.model.score(&all, all.len(), self.fetched, tally),
-            Work::Pieces(pieces) => self.model.score(&pieces, 1, self.fetched, tally),
+            Work::Batches(all) => {
+                self.model.score(&all, all.len(), self.fetched, tally, Output::predict)
+            }
+            Work::Pieces(pieces) => {
+                self.model.score(&pieces, 1, self.fetched, tally, Output::predict)
+            }
             Work::Selected(selected) => selected.run(tally),
             Work::Candidates(candidates) => {
                 self.model.score_candidates(&candidates, &self.fetched.rows, tally)
@@ -546,6 +553,7 @@ impl Predictor {
         per_run: usize,
         mut fetched: Fetched,
         tally: Option<&mut Tally>,
+        convert: impl Fn(&Output, &[f32], &mut Vec<f32>) + Copy,
     ) -> Result<Predictions> {
         let mut predictions = self.no_predictions();
         if batches.is_empty() {
@@ -561,7 +569,7 @@ impl Predictor {
             inputs.truncate(self.network.inputs().len());
             let results = self.network.run::<f32>(rows, inputs, &self.shared.graph.outputs);
             let results = results.map_err(|error| self.blame(error))?;
-            predictions.append(self.predictions(rows, &results)?);
+            predictions.append(self.predictions(rows, &results, convert)?);
             add_lookups(&mut lookups, &mut fetched.counts);
         }
         if let Some(tally) = tally {
@@ -574,8 +582,13 @@ impl Predictor {
         Predictions { rows: 0, values: vec![Vec::new(); self.outputs().len()] }
     }
 
-    /// Converts the outputs of the network to what users receive.
-    fn predictions(&self, rows: usize, results: &[Vec<f32>]) -> Result<Predictions> {
+    /// Takes each prediction's columns from the outputs of the network, and `convert`s each row.
+    fn predictions(
+        &self,
+        rows: usize,
+        results: &[Vec<f32>],
+        convert: impl Fn(&Output, &[f32], &mut Vec<f32>),
+    ) -> Result<Predictions> {
         let graph = &self.shared.graph;
         let select = |output: &Output| {
             let all =
@@ -592,7 +605,7 @@ impl Predictor {
             })?;
             let mut values = Vec::with_capacity(rows * output.width);
             for row in all.chunks(all.len() / rows) {
-                output.predict(&row[output.start..][..output.width], &mut values);
+                convert(output, &row[output.start..][..output.width], &mut values);
             }
             Ok(values)
         };

@@ -36,6 +36,7 @@ use foldhash::HashMap;
 
 pub use downpour_data::Catalog;
 
+pub use self::answer::RETRIEVAL_COLUMNS;
 pub use self::index::Index;
 use self::index::{POPULARITY, by_popularity};
 use self::known::Survey;

@@ -10,8 +10,9 @@ use downpour_client::{Coordinators, tls};
 use downpour_proto::status::Cluster;
 
 use crate::commands::{
-    bench, certs, checkpoint, completions, coordinator, data, events, export, job, local, model,
-    node, predict, recommend, run, scale, shard, status, stream, table, top, verify, worker,
+    bench, certs, checkpoint, completions, coordinator, data, evaluate, events, explain, export,
+    job, local, model, node, predict, recommend, run, scale, shard, status, stream, table, top,
+    verify, worker,
 };
 use crate::output::{self, Format};
 
@@ -180,6 +181,12 @@ enum Command {
     Predict(predict::Args),
     /// Find the best items for each user with an exported retrieval model
     Recommend(recommend::Args),
+    /// Show what each input of one row does to its score
+    Explain(explain::Args),
+    /// Compute the metrics of an exported model on labeled data, without a cluster
+    Evaluate(evaluate::Args),
+    /// Compare two exported models on the same rows, with confidence intervals
+    Compare(evaluate::CompareArgs),
     /// Check that the cluster neither loses nor duplicates pushes
     Verify(verify::Args),
     /// Run benchmarks on an existing or temporary cluster
@@ -249,6 +256,9 @@ impl Cli {
             Command::Verify(args) => return verify::run(&args, format),
             Command::Predict(args) => return predict::run(&args, format),
             Command::Recommend(args) => return recommend::run(&args, format),
+            Command::Explain(args) => return explain::run(&args, format),
+            Command::Evaluate(args) => return evaluate::run(&args, format),
+            Command::Compare(args) => return evaluate::compare(&args, format),
             call => call,
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -276,6 +286,9 @@ impl Cli {
                 | Command::Bench(_)
                 | Command::Predict(_)
                 | Command::Recommend(_)
+                | Command::Explain(_)
+                | Command::Evaluate(_)
+                | Command::Compare(_)
                 | Command::Verify(_) => {
                     unreachable!("these commands were dispatched before the runtime was built")
                 }

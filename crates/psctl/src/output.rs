@@ -136,6 +136,23 @@ pub(crate) fn latency(seconds: Option<f64>) -> String {
     }
 }
 
+/// Formats a metric or a score, such as `0.7717` or `2.50e-5`.
+pub(crate) fn number(value: Option<f64>) -> String {
+    match value {
+        None => "-".to_owned(),
+        Some(value) if value == 0.0 || (1e-3..1e6).contains(&value.abs()) => format!("{value:.4}"),
+        Some(value) => format!("{value:.2e}"),
+    }
+}
+
+/// Fits a text from the data into a cell, and escapes what a terminal would take as a command.
+pub(crate) fn one_line(text: &str) -> String {
+    const CHARACTERS_MAX: usize = 60;
+    let escaped = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.into() };
+    let end = text.chars().nth(CHARACTERS_MAX).map(|_| "...".to_owned());
+    text.chars().take(CHARACTERS_MAX).map(escaped).chain(end).collect()
+}
+
 /// Formats a count, such as `1,234,567`.
 pub(crate) fn count(count: u64) -> String {
     indicatif::HumanCount(count).to_string()

@@ -3,7 +3,7 @@
 import math
 import numbers
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import SupportsFloat, TypeVar
 
 from downpour import _native
@@ -112,3 +112,8 @@ def norm_type(value: object) -> int:
     if isinstance(value, bool) or value not in (1, 2):
         raise ValueError(f"norm_type must be 1 or 2, got {value!r}")
     return 1 if value == 1 else 2
+
+
+def cutoffs(k: object) -> list[int]:
+    """Returns the argument `k` of an evaluation as a list."""
+    return [integer("k", cutoff, 1) for cutoff in (k if isinstance(k, Sequence) else [k])]

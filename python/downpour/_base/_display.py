@@ -23,6 +23,21 @@ def number(value: float | None) -> str:
     return f"{value:.4f}" if value == 0 or 0.001 <= abs(value) < 1e6 else f"{value:.2e}"
 
 
+def interval(ends: Sequence[float] | None) -> str:
+    return "" if ends is None else f"[{', '.join(map(number, ends))}]"
+
+
+def one_line(value: object, length_max: int | None) -> str:
+    """Escapes control characters. A long text keeps both ends, because paths differ at the end."""
+    if value is None:
+        return "(missing)"
+    text = "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in str(value))
+    if length_max is None or len(text) <= length_max:
+        return text
+    end = (length_max - 3) // 2
+    return f"{text[:end]}...{text[-end:]}"
+
+
 @dataclass(frozen=True)
 class Grid:
     """Rows of texts below a header. The first `names` columns are aligned to the left."""

@@ -7,26 +7,22 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from downpour import _native
 from downpour._base import _check
-from downpour._base._device import Floats
-from downpour._evaluation import _baseline, _outputs, _retrieval, _targets
-from downpour._evaluation._label_slices import LabelSlices
+from downpour._evaluation import _outputs, _retrieval, _targets
 from downpour._evaluation._outputs import Reading
-from downpour._evaluation._rankings import Rankings
-from downpour._evaluation._slices import Slicer, Slicing
+from downpour._evaluation._slices import Slicing
 from downpour._training._loader import Loader, ScoredLoader, Sharing, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._worker import Worker
 from downpour.data._batch import Batch
 from downpour.data._inputs import Indices
-from downpour.data._keys import Keys
 from downpour.data._schema import RANKING_OBJECTIVES, Schema
 from downpour.data._signature import Outputs
 from downpour.data._source import Data
@@ -84,7 +80,7 @@ def validator(
 
 def _cutoff(monitor: str) -> int | None:
     """Returns the cutoff in a monitor such as "ndcg@10" or "buy.recall@5:max"."""
-    found = re.fullmatch(r"(?:.*\.)?(ndcg|recall|hr)(?:@([^.:]*))?(?::max|:min)?", monitor)
+    found = re.fullmatch(r"(?:.*\.)?(ndcg|recall|hr|mrr|map)(?:@([^.:]*))?(?::max|:min)?", monitor)
     if found is None:
         return None
     metric, cutoff = found.groups("")
@@ -157,7 +153,7 @@ def evaluate(
     if worker.validation_data is None:
         recalls = [name for name in report if name.startswith("recall@")]
         _retrieval.warn_below_popularity(model, report, recalls, "evaluated")
-        for message in _baseline.findings(report, plain.schema.labels):
+        for message in _native.poor_labels(report, next(iter(plain.schema.labels), "")):
             model.native.warn(message)
             report["warnings"] = [*cast("list[str]", report.get("warnings", [])), message]
     return report | {"version": version}
@@ -174,16 +170,15 @@ def _report(
     slicing: Slicing | None,
 ) -> dict[str, object]:
     reading = Reading(model.native, model.module, loader.schema, outputs, predict is None)
-    given = () if k is None else k if isinstance(k, Sequence) else [k]
-    cutoffs = [_check.integer("k", cutoff, 1) for cutoff in given]
+    cutoffs = [] if k is None else _check.cutoffs(k)
     function: Predict = model.module if predict is None else predict
     is_young = model.trains and model.step.pushes < _outputs.YOUNG_STEPS
-    slicer = None if slicing is None else Slicer(model.native, loader.schema, slicing)
+    slicer = None if slicing is None else slicing.slicer(loader.schema)
     scores = _LabelScores(loader, reading, cutoffs, is_young, slicer)
     retrieval = None
     with closing(iter(loader)) as batches:
         for index, read in enumerate(batches):
-            codes = [] if slicer is None else slicer.add(read)
+            codes = [] if slicer is None else loader.slice(slicer)
             if retrieval is not None:
                 retrieval.add(read, codes)
                 continue
@@ -241,7 +236,7 @@ class _LabelScores:
         reading: Reading,
         cutoffs: list[int],
         is_young: bool,
-        slicer: Slicer | None,
+        slicer: _native.Slicer | None,
     ) -> None:
         self._loader = loader
         self._schema = loader.schema
@@ -249,10 +244,9 @@ class _LabelScores:
         self._is_young = is_young
         self._kinds: list[str] = []
         self._doubt: str | None = None
-        self._slicer = slicer
-        self._sliced = _native.Slices()
-        columns = () if slicer is None else slicer.columns
-        self._rankings = Rankings(loader.schema, cutoffs, columns) if cutoffs else None
+        self._new_breakdown = partial(_native.Breakdown, loader.schema.native, cutoffs, slicer)
+        #: It is made for the first batch, because a retriever needs other settings of the schema.
+        self._breakdown: _native.Breakdown | None = None
 
     def add(self, batch: Batch, returned: Tensor, codes: list[Indices]) -> None:
         if not _outputs.fits_labels(self._schema, returned, len(batch)):
@@ -265,9 +259,8 @@ class _LabelScores:
         for result, kind in zip(per_label, self._kinds, strict=True):
             if kind == "probabilities":
                 _outputs.require_probabilities(result.name, result.columns())
-        self._loader.add_results(results, self._kinds, (self._sliced, codes) if codes else None)
-        if self._rankings is not None:
-            self._rankings.add(*self._for_ranking(batch, per_label), codes)
+        self._breakdown = self._breakdown or self._new_breakdown()
+        self._loader.add_results(results, self._kinds, self._breakdown, codes)
 
     def _decide(self, batch: Batch, returned: Tensor) -> None:
         results = _outputs.per_label(self._loader.schema, returned)
@@ -282,30 +275,6 @@ class _LabelScores:
         if self._doubt and not self._is_young:
             raise UsageError(self._doubt)
 
-    def _for_ranking(
-        self, batch: Batch, results: list[_outputs.Result]
-    ) -> tuple[Keys, Floats, Floats]:
-        """Returns the list or user of each row, and its scores and grades."""
-        users = batch.users if batch.groups is None else batch.groups
-        if users is None:
-            raise UsageError(
-                "a metric at k ranks the rows of each user or list; set `user` or `group` in the "
-                "schema"
-            )
-        if self._loader.options.sampled:
-            raise UsageError("k cannot rank the negatives that sampling removed; use complete data")
-        if all(result.classes for result in results):
-            raise UsageError(
-                "a metric at k needs one score per row, but a multiclass label has several; make "
-                "the label binary or a regression, or use `downpour.metrics` on your own scores"
-            )
-        labels = batch.labels.cpu().reshape(len(batch), -1)
-        if batch.weights is not None:
-            labels = labels.where(batch.weights.cpu().unsqueeze(1) > 0, torch.nan)
-        ranked = [index for index, result in enumerate(results) if not result.classes]
-        scores = np.stack([results[index].values().numpy() for index in ranked], 1)
-        return users.cpu().numpy(), scores, labels[:, ranked].float().numpy()
-
     def report(self) -> dict[str, Any]:
         report = self._loader.report
         if self._doubt:
@@ -314,21 +283,4 @@ class _LabelScores:
             _log.warning("%s", warning)
         else:
             self._reading.store()
-        rankings = self._rankings
-        for label, ranked in () if rankings is None else rankings.finish():
-            sections = [report["labels"][label]] if "labels" in report else []
-            if label == self._schema.labels[0]:
-                sections.append(report)
-            for section in sections:
-                section["coverage"] |= ranked.coverage
-                section.update(ranked.values)
-        if self._slicer is not None:
-            parts = [report.get("labels", {}).get(label, report) for label in self._schema.labels]
-            of_labels = LabelSlices(self._sliced, self._schema, parts)
-            report["slices"] = []
-            for one, column, code in self._slicer.slices():
-                of_labels.fill(one, column, code)
-                if rankings is not None:
-                    rankings.fill(one, column, code)
-                report["slices"].append(one)
-        return report
+        return report if self._breakdown is None else json.loads(self._breakdown.finish(report))

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from downpour._base import _check, _display
 from downpour._base._display import Block, Grid, number
+from downpour._evaluation._comparison import Comparison, ComparisonView
 from downpour._evaluation._page import GRAY, Page
 from downpour._evaluation._report import ReportView
 from downpour._training._loader import Timing
@@ -96,8 +97,9 @@ class History(dict[str, Any]):
 
         Args:
             path: A local file, which is overwritten.
-            evaluation: A result of `Job.evaluate`, for the metrics, the calibration and the slices.
-                Default: the validation of the model that the job has kept, or else the last one.
+            evaluation: A result of `Job.evaluate`, for the metrics, the calibration and the slices,
+                or one of `Model.compare`. Default: the validation of the model that the job has
+                kept, or else the last one.
         """
         if not isinstance(evaluation, Mapping | None):
             raise TypeError(
@@ -107,13 +109,18 @@ class History(dict[str, Any]):
         page = Page(f"Training of {record.job}")
         samples = sum(epoch["samples"] for epoch in self["train"])
         page.add(f"This worker has trained {samples:,} samples in {record.seconds:,.1f} seconds.")
-        of_evaluation = [] if evaluation is None else ReportView(evaluation).warnings()
+        view: ComparisonView | ReportView | None = None
+        if isinstance(evaluation, Comparison):
+            view = ComparisonView(evaluation)
+        elif evaluation is not None:
+            view = ReportView(evaluation)
+        of_evaluation = [] if view is None else view.warnings()
         page.warnings(list(dict.fromkeys([*record.warnings, *of_evaluation])))
         page.heading("Curves")
         self._draw_curves(page)
         page.add(*self._summary(is_short=False))
-        if evaluation is not None:
-            ReportView(evaluation).draw(page, "Evaluation")
+        if view is not None:
+            view.draw(page, "Evaluation")
         elif (result := self._final_validation()) is not None:
             ReportView(_scores(result)).draw(page, f"Validation {result.number}")
         if counts := record.events.get("tables"):

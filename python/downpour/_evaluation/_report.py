@@ -1,12 +1,12 @@
 """The result of `Job.evaluate`, as a dictionary, a table and a part of a web page."""
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar
 
+from downpour import _native
 from downpour._base import _check, _display
-from downpour._base._display import Block, Grid, number
-from downpour._evaluation import _baseline
+from downpour._base._display import Block, Grid, number, one_line
 from downpour._evaluation._page import GRAY, Page
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 #: The order of the metrics in tables. Others follow by their names.
 _ORDER = (
-    *("auc", "ndcg", "recall", "hr", "logloss", "user_auc", "average_precision"),
+    *("auc", "ndcg", "recall", "hr", "mrr", "map", "logloss", "user_auc", "average_precision"),
     *("normalized_entropy", "calibration", "accuracy", "rmse"),
 )
 #: The most slices of one column, and metrics of a slice, that a report prints.
@@ -26,12 +26,20 @@ _DRAWN_SLICES_MAX = 30
 _DRAWN_CHARACTERS_MAX = 24
 
 
-class Slice(TypedDict):
-    """An entry of a report's `slices`: the rows in which a column has one value."""
+class SliceRows(TypedDict):
+    """The rows in which a column has one value."""
 
     column: str
     value: object
     samples: int
+
+
+_Rows = TypeVar("_Rows", bound=SliceRows)
+
+
+class Slice(SliceRows):
+    """An entry of a report's `slices`."""
+
     #: An undefined metric is `None`.
     metrics: dict[str, float | None]
     #: The lower and the upper end of the 95% confidence interval, for the metrics that have one.
@@ -55,8 +63,16 @@ def metrics_of(fields: Mapping[str, object]) -> dict[str, float]:
     return {name: found[name] for name in in_order(found)}
 
 
+def _constant(section: Mapping[str, object]) -> dict[str, float]:
+    """Returns the metrics of always predicting the mean label of the evaluated data."""
+    known = {name: value for name, value in metrics_of(section).items() if math.isfinite(value)}
+    return _native.constant_metrics(
+        {**known, "calibration_curve": section.get("calibration_curve")}
+    )
+
+
 class Report(dict[str, Any]):
-    """The result of `Job.evaluate`: a dictionary that prints as a table, also in a notebook.
+    """The result of an evaluation: a dictionary that prints as a table, also in a notebook.
 
     The table has the defined metrics beside those of a baseline, which is a `constant` prediction
     of the mean label, or a retriever's ranking by `popularity`. With several labels, it has
@@ -143,12 +159,11 @@ class ReportView:
         if slices := self.slices():
             page.heading("Slices")
             page.add("Bars and brackets are 95% confidence intervals.", *self._first_label_note())
-            names = _defined_names(slices)
             for column, of_column in _by_column(slices).items():
                 # The slices of a label's own column have no AUC.
                 for name in _defined_names(of_column)[:1]:
                     self._draw_slices(page, column, of_column, name)
-            page.add(_slice_grid(slices, names, None))
+            page.add(SliceTable(slices, _names_of, _cell).whole())
 
     def warnings(self) -> list[str]:
         return list(self._report.get("warnings", ()))
@@ -180,7 +195,7 @@ class ReportView:
         columns = {}
         for label, metrics in self.labels().items():
             columns[label] = metrics
-            if constant := _baseline.constant(self._section("labels")[label]):
+            if constant := _constant(self._section("labels")[label]):
                 columns[f"{label} constant"] = constant
         return columns or {"model": metrics_of(self._report)} | self.baselines()
 
@@ -188,7 +203,7 @@ class ReportView:
         if self.labels():
             return {}
         found = {name: self._section(name) for name in ("retriever", "popularity")}
-        found = {"constant": _baseline.constant(self._report), **found}
+        found = {"constant": _constant(self._report), **found}
         return {name: metrics_of(fields) for name, fields in found.items() if fields}
 
     def names(self) -> list[str]:
@@ -234,19 +249,8 @@ class ReportView:
     def printed(self) -> list[Block]:
         blocks = self._summary()
         if slices := self.slices():
-            names = _defined_names(slices)[:_PRINTED_METRICS_MAX]
-            shown = [
-                one
-                for of_column in _by_column(slices).values()
-                for one in _largest(of_column, _PRINTED_SLICES_MAX)
-            ]
-            grid = _slice_grid(shown, names, _PRINTED_CHARACTERS_MAX)
-            blocks += ["", grid, *self._first_label_note()]
-            if len(shown) < len(slices):
-                blocks.append(
-                    f"These are the {_PRINTED_SLICES_MAX} largest slices of each column. "
-                    f'to_pandas("slices") has all {len(slices):,}.'
-                )
+            grid, *notes = SliceTable(slices, _names_of, _cell).printed()
+            blocks += ["", grid, *self._first_label_note(), *notes]
         return blocks + [f"warning: {message}" for message in self.warnings()]
 
     def _draw_calibration(self, page: Page) -> None:
@@ -281,47 +285,80 @@ class ReportView:
                     axes.plot([value], [row], "o", color="C0")
             if (whole := (metrics_of(self._report) | self.metrics()).get(name)) is not None:
                 axes.axvline(whole, linestyle="--", color=GRAY)
-            values = [_one_line(one["value"], _DRAWN_CHARACTERS_MAX) for one in slices]
+            values = [one_line(one["value"], _DRAWN_CHARACTERS_MAX) for one in slices]
             axes.set_yticks(range(len(slices)), values)
             axes.set(xlabel=f"{name} (dashed: all rows)", ylim=(len(slices) - 0.5, -0.5))
 
 
+class SliceTable(Generic[_Rows]):
+    """Arranges slices as the rows of a table.
+
+    Args:
+        names_of: Returns the names of the metrics that a slice has.
+        cell: Returns the text for a slice and a name.
+    """
+
+    def __init__(
+        self,
+        slices: Sequence[_Rows],
+        names_of: Callable[[_Rows], Iterable[str]],
+        cell: Callable[[_Rows, str], str],
+    ) -> None:
+        self._slices = slices
+        self._names = in_order(name for one in slices for name in names_of(one))
+        self._cell = cell
+
+    def whole(self) -> Grid:
+        return self._grid(self._slices, self._names, None)
+
+    def drawn(self) -> list[_Rows]:
+        """Returns as many slices as fit into one chart."""
+        return _largest(self._slices, _DRAWN_SLICES_MAX)
+
+    def printed(self) -> list[Block]:
+        """Returns a table that fits a terminal, and a note if it lacks slices."""
+        shown = [
+            one
+            for of_column in _by_column(self._slices).values()
+            for one in _largest(of_column, _PRINTED_SLICES_MAX)
+        ]
+        grid = self._grid(shown, self._names[:_PRINTED_METRICS_MAX], _PRINTED_CHARACTERS_MAX)
+        note = (
+            f"These are the {_PRINTED_SLICES_MAX} largest slices of each column. "
+            f'to_pandas("slices") has all {len(self._slices):,}.'
+        )
+        return [grid, note] if len(shown) < len(self._slices) else [grid]
+
+    def _grid(self, slices: Sequence[_Rows], names: Sequence[str], length_max: int | None) -> Grid:
+        rows = [
+            [one["column"], one_line(one["value"], length_max), number(one["samples"])]
+            + [self._cell(one, name) for name in names]
+            for one in slices
+        ]
+        return Grid(["column", "value", "samples", *names], rows, names=2)
+
+
+def _names_of(one: Slice) -> Iterable[str]:
+    return metrics_of(one["metrics"])
+
+
+def _cell(one: Slice, name: str) -> str:
+    interval = _display.interval(one["intervals"].get(name))
+    return f"{number(one['metrics'].get(name))} {interval}".rstrip()
+
+
 def _defined_names(slices: Sequence[Slice]) -> list[str]:
-    return in_order(name for one in slices for name in metrics_of(one["metrics"]))
+    return in_order(name for one in slices for name in _names_of(one))
 
 
-def _by_column(slices: Sequence[Slice]) -> dict[str, list[Slice]]:
-    columns: dict[str, list[Slice]] = {}
+def _by_column(slices: Sequence[_Rows]) -> dict[str, list[_Rows]]:
+    columns: dict[str, list[_Rows]] = {}
     for one in slices:
         columns.setdefault(one["column"], []).append(one)
     return columns
 
 
-def _largest(slices: Sequence[Slice], count: int) -> list[Slice]:
+def _largest(slices: Sequence[_Rows], count: int) -> list[_Rows]:
     """Returns the slices with the most rows, in their order."""
     by_size = sorted(range(len(slices)), key=lambda index: -slices[index]["samples"])
     return [slices[index] for index in sorted(by_size[:count])]
-
-
-def _one_line(value: object, length_max: int | None) -> str:
-    """Escapes control characters. A long text keeps both ends, because paths differ at the end."""
-    if value is None:
-        return "(missing)"
-    text = "".join(letter if letter.isprintable() else repr(letter)[1:-1] for letter in str(value))
-    if length_max is None or len(text) <= length_max:
-        return text
-    end = (length_max - 3) // 2
-    return f"{text[:end]}...{text[-end:]}"
-
-
-def _slice_grid(slices: Sequence[Slice], names: Sequence[str], length_max: int | None) -> Grid:
-    rows = []
-    for one in slices:
-        row = [one["column"], _one_line(one["value"], length_max), number(one["samples"])]
-        for name in names:
-            cell = number(one["metrics"].get(name))
-            if name in one["intervals"]:
-                cell += f" [{', '.join(map(number, one['intervals'][name]))}]"
-            row.append(cell)
-        rows.append(row)
-    return Grid(["column", "value", "samples", *names], rows, names=2)

@@ -100,13 +100,9 @@ def _ranker_schema(retriever: Schema) -> Schema:
     )
 
 
-def write(
-    events: Events, to: Path, keep: Sequence[str], retrieve: int, negatives: int, seed: int
-) -> RankerSamples:
+def write(events: Events, to: Path, retrieve: int, negatives: int, seed: int) -> RankerSamples:
     catalog = events.catalog.column_names
-    wanted = [events.schema.spec.get("user"), *events.user_columns, *keep]
-    present = set(events.table.column_names) - set(catalog)
-    columns = [name for name in dict.fromkeys(wanted) if name is not None and name in present]
+    columns = events.table.column_names
     if taken := {_LIST, _LABEL, *RETRIEVAL_COLUMNS} & {*catalog, *columns}:
         raise UsageError(f"the samples get a column {min(taken)!r} of their own; rename yours")
     to.parent.mkdir(parents=True, exist_ok=True)

@@ -755,14 +755,21 @@ class ScoredLoader(Loader):
         report: dict[str, Any] = json.loads(self._end.metrics)
         return report
 
+    def slice(self, slicer: _native.Slicer) -> list[Keys]:
+        """Returns for each column the code of each row's slice, in the current batch."""
+        assert self._loop is not None
+        return self._loop.native.slice(slicer)
+
     def add_results(
         self,
         results: torch.Tensor,
         kinds: list[str],
-        slices: tuple[_native.Slices, list[Keys]] | None,
+        breakdown: _native.Breakdown,
+        codes: list[Keys],
     ) -> None:
         assert self._loop is not None
-        self._loop.native.score(results.to("cpu", torch.float32).numpy().ravel(), kinds, slices)
+        values = results.to("cpu", torch.float32).numpy().ravel()
+        self._loop.native.score(values, kinds, breakdown, codes)
 
 
 def _advance(

@@ -45,6 +45,13 @@ def _is_polars(frame: object) -> "TypeGuard[polars.DataFrame]":
     return _is(frame, "polars", "DataFrame")
 
 
+def of_row(row: Any) -> object:
+    """Returns a frame for a dictionary or a pandas `Series` of single values, or else `row`."""
+    if isinstance(row, Mapping) or _is(row, "pandas", "Series"):
+        return {name: [value] for name, value in row.items()}
+    return row
+
+
 def column_names(frame: object, argument: str) -> list[Hashable]:
     if isinstance(frame, pa.Table | pa.RecordBatch):
         return list(frame.schema.names)

@@ -123,6 +123,12 @@ impl Auc {
         }
     }
 
+    /// Drops as many bits of the scores as `other` has.
+    pub(super) fn coarsen_like(&mut self, other: &Self) {
+        self.coarsen(other.shift);
+        self.compact();
+    }
+
     fn coarsen(&mut self, shift: u32) {
         let bits = shift.min(31).saturating_sub(self.shift);
         self.bins.iter_mut().for_each(|(score, _)| *score >>= bits);
@@ -149,6 +155,11 @@ impl UserAuc {
     /// Returns [`UserAuc::value`] and the users that it covers.
     #[must_use]
     pub fn evaluate(&self) -> (Option<f64>, Coverage) {
+        let (mean, coverage) = self.mean();
+        (mean.value(), coverage)
+    }
+
+    pub(super) fn mean(&self) -> (Mean, Coverage) {
         let has_weights = self.samples.iter().any(|(_, row)| ![0.0, 1.0].contains(&row.weight));
         let weighting = Some(if has_weights { "sample_weights" } else { "rows" });
         let mut coverage = Coverage { weighting, ..Coverage::of("users") };
@@ -169,7 +180,7 @@ impl UserAuc {
             }
         }
         coverage.undefined = (coverage.covered == 0).then_some("no user has both classes");
-        (mean.value(), coverage)
+        (mean, coverage)
     }
 }
 

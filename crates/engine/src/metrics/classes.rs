@@ -119,6 +119,11 @@ impl ClassMetrics {
         self.classes.iter_mut().for_each(|class| class.against_rest.limit(bins_max));
     }
 
+    pub(super) fn coarsen_like(&mut self, other: &Self) {
+        let pairs = self.classes.iter_mut().zip(&other.classes);
+        pairs.for_each(|(class, other)| class.against_rest.coarsen_like(&other.against_rest));
+    }
+
     pub(super) fn compact(&mut self) {
         self.classes.iter_mut().for_each(|class| class.against_rest.compact());
     }

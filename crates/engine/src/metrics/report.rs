@@ -10,12 +10,13 @@ use downpour_data::describe_rows;
 use downpour_features::{Encoded, SamplingCheck, SamplingRate, Schema};
 use downpour_model::signature::{OutputKind, Signature};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
-pub use self::slices::{SliceScorer, SliceScores};
+pub(super) use self::slices::SliceScorer;
 use super::calibration_curve::{CalibrationCurve, CalibrationPoint};
 use super::{
-    Accuracy, Auc, Calibration, ClassMetrics, Coverage, LogLoss, NormalizedEntropy, Objective,
-    Rmse, UserAuc,
+    Accuracy, Auc, Calibration, ClassMetrics, Coverage, LogLoss, Metrics, NormalizedEntropy,
+    Objective, Rmse, UserAuc,
 };
 use crate::{Error, Result};
 
@@ -82,7 +83,34 @@ pub struct Scores {
     pub coverage: BTreeMap<&'static str, Coverage>,
 }
 
+impl Scores {
+    fn by_name(&self) -> Metrics {
+        let named = [
+            ("auc", self.auc),
+            ("average_precision", self.average_precision),
+            ("logloss", self.logloss),
+            ("normalized_entropy", self.normalized_entropy),
+            ("calibration", self.calibration),
+            ("accuracy", self.accuracy),
+            ("macro_f1", self.macro_f1),
+            ("user_auc", self.user_auc),
+            ("rmse", self.rmse),
+        ];
+        named.into_iter().map(|(name, value)| (name.into(), value)).collect()
+    }
+}
+
 impl Report {
+    /// Returns the report with its calibration curve.
+    #[must_use]
+    pub fn to_json(&self) -> Value {
+        let mut report = json!(self);
+        if !self.calibration_curve.is_empty() {
+            report["calibration_curve"] = json!(self.calibration_curve);
+        }
+        report
+    }
+
     /// Removes all metrics, and gives `reason` in their coverage.
     pub(crate) fn withhold(&mut self, reason: &'static str) {
         self.withheld = Some(reason);
@@ -127,6 +155,7 @@ impl Scorer {
                     classes: (count > 0).then(|| ClassMetrics::bounded(count)),
                     auc: Auc::bounded(),
                     user_stride: 1,
+                    curve: Some(CalibrationCurve::default()),
                     ..Accumulator::default()
                 },
             )
@@ -135,7 +164,7 @@ impl Scorer {
     }
 
     /// Takes from `signature` what the model returns, and the objectives that are still open.
-    pub(crate) fn follow(&mut self, signature: &Signature) {
+    pub fn follow(&mut self, signature: &Signature) {
         for (label, metrics) in &mut self.labels {
             metrics.objective =
                 metrics.objective.or_else(|| signature.objectives.get(label).copied());
@@ -159,7 +188,10 @@ impl Scorer {
     }
 
     /// Declares that the data was sampled at the schema's `negative_sampling_rate`.
-    pub(crate) fn expect_sampled_data(&mut self) -> Result<()> {
+    ///
+    /// # Errors
+    /// Fails if the schema has none.
+    pub fn expect_sampled_data(&mut self) -> Result<()> {
         match self.labels.first_mut() {
             Some((_, metrics)) if metrics.rate.is_some() => {
                 metrics.is_sampled = true;
@@ -172,8 +204,12 @@ impl Scorer {
         }
     }
 
+    pub(super) fn is_sampled(&self) -> bool {
+        self.labels.iter().any(|(_, metrics)| metrics.is_sampled)
+    }
+
     /// Bounds the memory for data that has a user column and about this many rows.
-    pub(crate) fn expect_user_rows(&mut self, rows: u64) {
+    pub fn expect_user_rows(&mut self, rows: u64) {
         for (_, metrics) in &mut self.labels {
             metrics.user_stride = rows.div_ceil(USER_ROWS_MAX).max(1);
         }
@@ -255,8 +291,9 @@ impl Scorer {
             ));
         }
         let calibrated = first.filter(|_| scores.calibration.is_some());
-        let calibration_curve =
-            calibrated.map(|metrics| metrics.curve.points()).unwrap_or_default();
+        let calibration_curve = calibrated
+            .and_then(|metrics| Some(metrics.curve.as_ref()?.points()))
+            .unwrap_or_default();
         let samples = self.samples;
         Report {
             samples,
@@ -294,7 +331,8 @@ struct Accumulator {
     log_loss: LogLoss,
     normalized_entropy: NormalizedEntropy,
     calibration: Calibration,
-    curve: CalibrationCurve,
+    /// A slice has none.
+    curve: Option<CalibrationCurve>,
     accuracy: Accuracy,
     rmse_of_probability: Rmse,
     rmse: Rmse,
@@ -365,7 +403,7 @@ impl Accumulator {
         self.auc.add(score, target, weight);
         self.normalized_entropy.add(logit, target, weight);
         self.calibration.add(logit, target, weight);
-        self.curve.add(logit, target, weight);
+        self.curve.iter_mut().for_each(|curve| curve.add(logit, target, weight));
         self.log_loss.add(logit, target, weight);
         self.accuracy.add(logit, target, weight);
         self.rmse_of_probability.add(probability, target, weight);
@@ -387,7 +425,9 @@ impl Accumulator {
         self.log_loss.merge(other.log_loss);
         self.normalized_entropy.merge(other.normalized_entropy);
         self.calibration.merge(other.calibration);
-        self.curve.merge(other.curve);
+        if let Some((curve, added)) = self.curve.as_mut().zip(other.curve) {
+            curve.merge(added);
+        }
         self.accuracy.merge(other.accuracy);
         self.rmse_of_probability.merge(other.rmse_of_probability);
         self.rmse.merge(other.rmse);

@@ -7,6 +7,7 @@ use downpour_core::setting::Setting;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::metrics::higher_is_better;
 use crate::records::unversioned;
 use crate::spec::{Every, Paths};
 use crate::{Error, Result};
@@ -106,20 +107,18 @@ impl FromStr for Monitor {
         let (metric, maximize) = match text.rsplit_once(':') {
             Some((metric, "max")) => (metric, true),
             Some((metric, "min")) => (metric, false),
-            _ => match text.rsplit('.').next().and_then(|name| name.split('@').next()) {
-                Some("auc" | "user_auc" | "accuracy" | "ndcg" | "hr" | "recall") => (text, true),
-                Some("average_precision" | "macro_f1") => (text, true),
-                Some("logloss" | "normalized_entropy" | "rmse" | "loss") => (text, false),
-                Some("calibration") => {
+            _ => match higher_is_better(text) {
+                Some(maximize) => (text, maximize),
+                None if text.rsplit('.').next() == Some("calibration") => {
                     return Err("calibration is best at 1, which even a constant prediction \
                                 reaches; use normalized_entropy, which penalizes a bad calibration"
                         .into());
                 }
-                _ => {
+                None => {
                     return Err(format!(
                         "unknown metric {text:?}; use auc, user_auc, average_precision, accuracy, \
-                         macro_f1, logloss, rmse, normalized_entropy, ndcg@K, hr@K or recall@K, \
-                         or add :max or :min to another name"
+                         macro_f1, logloss, rmse, normalized_entropy, ndcg@K, hr@K, recall@K, \
+                         mrr@K or map@K, or add :max or :min to another name"
                     ));
                 }
             },

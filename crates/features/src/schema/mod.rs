@@ -167,6 +167,18 @@ pub struct Number {
     pub element: Option<(u32, u32)>,
 }
 
+impl Number {
+    /// Returns the value of the column that becomes this input.
+    #[must_use]
+    pub fn value_for(&self, input: f64) -> f64 {
+        let x = input * self.std + self.mean;
+        match self.transform {
+            Transform::Raw => x,
+            Transform::Log => x.abs().exp_m1().copysign(x),
+        }
+    }
+}
+
 impl Bucket {
     /// Returns the bucket index of `x`: the number of boundaries that are at most `x`.
     #[must_use]
@@ -353,6 +365,17 @@ impl Schema {
     #[must_use]
     pub fn for_profile(&self) -> Self {
         Self { target: self.target, condition: self.condition.clone(), ..self.for_prediction() }
+    }
+
+    /// Returns the schema of `spec`, which must have the same inputs. It keeps what training and
+    /// the export have found out about those.
+    pub fn with_spec(&self, spec: Spec) -> Result<Self> {
+        Ok(Self {
+            map_features: self.map_features.clone(),
+            time_units: self.time_units.clone(),
+            unused: self.unused.clone(),
+            ..Self::new(spec)?
+        })
     }
 
     /// Returns true if the feature at `index` is the [last key](KeySpec::last_of) of a list.

@@ -1,6 +1,6 @@
 //! The `[[passthrough]]` sections: columns that the program transforms by itself.
 
-use super::spec::{Budget, Content};
+use super::spec::{Budget, Content, PassthroughSpec};
 use super::{Schema, Spec, unique};
 use crate::{Error, Result};
 
@@ -23,6 +23,17 @@ pub(super) fn expand(spec: &Spec, budget: &mut Budget) -> Result<Vec<Passthrough
     }
     unique("[[passthrough]] column", all.iter().map(|passthrough| &passthrough.column))?;
     Ok(all)
+}
+
+impl Spec {
+    /// Makes `column` a passthrough column of bytes, unless it is one of any type.
+    pub fn pass_through(&mut self, column: &str) -> Result<()> {
+        if expand(self, &mut Budget::default())?.iter().all(|own| own.column != column) {
+            self.passthrough
+                .push(PassthroughSpec { columns: column.into(), content: Content::Bytes });
+        }
+        Ok(())
+    }
 }
 
 impl Schema {

@@ -154,7 +154,11 @@ impl Predictor {
         let sides = self.shared.feed.shared_inputs(&candidates.shared, &candidates.shared_numbers);
         let mut lookups = vec![(0, 0); candidates.shared.len()];
         let results = self.run_candidates(candidates, fetched, &sides, &mut lookups);
-        let predictions = self.predictions(rows, &results.map_err(|error| self.blame(error))?)?;
+        let predictions = self.predictions(
+            rows,
+            &results.map_err(|error| self.blame(error))?,
+            crate::Output::predict,
+        )?;
         if let Some(tally) = tally {
             self.profile.count(&[&candidates.all], &lookups, &predictions.values, tally);
         }

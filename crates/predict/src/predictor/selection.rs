@@ -4,10 +4,9 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use arrow_array::{ArrayRef, NullArray, RecordBatch, UInt32Array};
-use arrow_schema::{DataType, Field, Schema};
+use arrow_array::{ArrayRef, NullArray, UInt32Array};
+use arrow_schema::{DataType, Field};
 use downpour_data::encode_from_file;
-use downpour_features::pool::PADDING_KEY;
 use downpour_features::{Chunk, Encoded, Split};
 use downpour_model::signature::Side;
 
@@ -16,8 +15,7 @@ use super::{Predictions, Predictor, Ready, SOURCE, Work};
 use crate::fetch::{FetchedRows, block_on};
 use crate::recommend::skippable_histories;
 use crate::sides::vector_outputs;
-use crate::table::Row;
-use crate::{Column, Error, Report, Result, Tally};
+use crate::{Column, Error, Report, Result, Tally, batch_of};
 
 /// What the outputs that a caller wants need from a run. The default suits any scores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -210,7 +208,6 @@ impl Predictor {
     /// Fetches `batches` without the unknown items of their histories, unless they have none.
     async fn fetch_known(&self, batches: &[&Encoded]) -> Result<Option<Ready<'_>>> {
         let Some((index, features)) = skippable_histories(self) else { return Ok(None) };
-        let table = &self.tables[index];
         let mut lookups = Vec::new();
         for batch in batches {
             let keys = features.iter().map(|&feature| batch.features[feature].keys.as_slice());
@@ -218,10 +215,7 @@ impl Predictor {
         }
         let mut fetched = FetchedRows::default();
         self.fetch_rows(lookups.clone(), &mut fetched).await?;
-        let is_known = |key: u64| match fetched.get(index, key, table.dim) {
-            Some(row) => !matches!(row, Row::Unseen(_)),
-            None => key != PADDING_KEY && table.contains(key),
-        };
+        let is_known = |key: u64| self.has_row(index, key, &fetched);
         if lookups.iter().all(|(_, keys)| keys.iter().all(|&key| is_known(key))) {
             return Ok(None);
         }
@@ -293,10 +287,4 @@ impl Predictor {
         }
         report
     }
-}
-
-fn batch_of(columns: Vec<(Field, ArrayRef)>) -> Result<RecordBatch> {
-    let (fields, arrays): (Vec<Field>, Vec<ArrayRef>) = columns.into_iter().unzip();
-    RecordBatch::try_new(Schema::new(fields).into(), arrays)
-        .map_err(|error| Error::model(SOURCE, error))
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, Float32Array, RecordBatch};
+use arrow_schema::Field;
 use serde_json::Value;
 
 use super::Index;
@@ -12,15 +13,14 @@ use super::request::{
 };
 use super::search::{self, Eligible, Hit, Query};
 use super::{known, rescore};
-use crate::{Error, Result};
+use crate::{Error, Result, batch_of};
 
 /// The number of items that a ranker gets by default.
 const RETRIEVED_DEFAULT: usize = 200;
 
 /// The columns in which a ranker gets each item's place among the retrieved ones, from 1, and the
 /// score that has retrieved it.
-const RETRIEVAL_RANK: &str = "retrieval_rank";
-const RETRIEVAL_SCORE: &str = "retrieval_score";
+pub const RETRIEVAL_COLUMNS: [&str; 2] = ["retrieval_rank", "retrieval_score"];
 
 /// The number of requests that scan the vectors together.
 pub(super) const BATCH_REQUESTS: usize = 64;
@@ -128,6 +128,7 @@ impl Index {
             allowed: allowed.map_err(|problem| invalid("filter", problem))?,
             excluded: self.find("exclude", &request.exclude)?.into_iter().flatten().collect(),
         };
+        eligible.excluded.extend(&request.excluded);
         eligible.excluded.sort_unstable();
         let mut unknown = Vec::new();
         if let Some(ids) = &request.candidates {
@@ -169,11 +170,18 @@ impl Index {
                 format!("{name:?} must be a value, a list of values, or weights by key")
             }),
         };
-        let names = self.model.columns().iter().map(|column| column.name.as_str());
-        let columns = names.map(|name| Ok((name, column(name)?, true)));
+        let with_field = |name: &str| -> std::result::Result<(Field, ArrayRef), String> {
+            if let Some(row) = &request.row
+                && let Some((at, field)) = row.schema_ref().fields().find(name)
+            {
+                return Ok((Field::clone(field), row.column(at).clone()));
+            }
+            let array = column(name)?;
+            Ok((Field::new(name, array.data_type().clone(), true), array))
+        };
+        let columns = self.model.columns().iter().map(|column| with_field(&column.name));
         let columns = columns.collect::<std::result::Result<Vec<_>, String>>();
-        let columns = columns.map_err(|problem| invalid("user", problem))?;
-        RecordBatch::try_from_iter_with_nullable(columns).map_err(|error| invalid("user", error))
+        batch_of(columns.map_err(|problem| invalid("user", problem))?)
     }
 
     /// Returns `None` if the model can use none of the user's values.
@@ -246,8 +254,8 @@ impl Index {
     fn retrieval_columns(&self, request: &Request, hits: &[Hit]) -> Option<RecordBatch> {
         let ranks = Float32Array::from_iter_values((1..=hits.len()).map(|rank| rank as f32));
         let scores = hits.iter().map(|hit| hit.score.is_finite().then_some(hit.score));
-        let columns = [(RETRIEVAL_RANK, ranks), (RETRIEVAL_SCORE, scores.collect())];
-        let columns = columns.into_iter().filter(|(name, _)| {
+        let columns = RETRIEVAL_COLUMNS.into_iter().zip([ranks, scores.collect()]);
+        let columns = columns.filter(|(name, _)| {
             let is_read = self.model.columns().iter().any(|column| column.name == *name);
             is_read && !self.is_of_item(name) && !request.user.contains_key(*name)
         });

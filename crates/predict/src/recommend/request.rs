@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arrow_array::builder::{Float64Builder, MapBuilder, StringBuilder};
-use arrow_array::{ArrayRef, BooleanArray, Float64Array, ListArray, NullArray, StringArray};
+use arrow_array::{
+    ArrayRef, BooleanArray, Float64Array, ListArray, NullArray, RecordBatch, StringArray,
+};
 use arrow_buffer::OffsetBuffer;
 use arrow_schema::Field;
 use serde::de::DeserializeOwned;
@@ -23,10 +25,14 @@ const FIELDS: &str =
 #[derive(Clone, Debug, Default)]
 pub struct Request {
     pub(super) user: Map<String, Value>,
+    /// One row with further values of the user, as a file has them.
+    pub(super) row: Option<RecordBatch>,
     pub(super) similar_to: Option<Value>,
     pub(super) k: Option<usize>,
     pub(super) filter: Option<String>,
     pub(super) exclude: Vec<Value>,
+    /// The positions of further excluded items in the catalog.
+    pub(super) excluded: Vec<u32>,
     pub(super) candidates: Option<Vec<Value>>,
     /// The name of the model that orders the retrieved items.
     pub ranker: Option<String>,
@@ -63,6 +69,7 @@ impl Request {
             retrieve: take_count(&mut fields, "retrieve")?,
             output: take(&mut fields, "output")?,
             attributes: take(&mut fields, "attributes")?.unwrap_or_default(),
+            ..Self::default()
         };
         // A misspelled `exclude` must not return the excluded items.
         if let Some(name) = fields.keys().next() {
@@ -81,6 +88,13 @@ impl Request {
             return Err(invalid("output", "it has no weight; name at least one output"));
         }
         Ok(request)
+    }
+
+    /// Returns this request for the user whose values are the only row of `row`, and without the
+    /// items at these positions of the catalog.
+    #[must_use]
+    pub fn for_row(&self, row: RecordBatch, excluded: Vec<u32>) -> Self {
+        Self { row: Some(row), excluded, ..self.clone() }
     }
 
     /// Returns the number of items in the response.

@@ -81,6 +81,13 @@ pub(super) struct Common {
     /// Number of threads that compute scores [default: one per core]
     #[arg(long)]
     threads: Option<NonZeroUsize>,
+    #[command(flatten)]
+    pub(super) files: FileFlags,
+}
+
+/// The options of the commands that read data for an export.
+#[derive(Debug, clap::Args)]
+pub(super) struct FileFlags {
     /// Format of text files [default: as in training, or from the file name]
     #[arg(long, help_heading = "Text files")]
     #[arg(value_parser = ["csv", "tsv", "libfm", "libsvm", "json", "tfrecord"])]
@@ -105,7 +112,9 @@ impl Common {
         let cores = || std::thread::available_parallelism().ok();
         self.threads.or_else(cores).unwrap_or(NonZeroUsize::MIN)
     }
+}
 
+impl FileFlags {
     /// Returns the model's options for text files, with the flags applied.
     pub(super) fn file_spec(&self, model: &Predictor) -> anyhow::Result<FileSpec> {
         // Any UTF-8 file is also valid in an encoding such as Windows-1252, with other keys.
@@ -192,7 +201,7 @@ impl Args {
         let mut inputs = Vec::from_iter(model.schema().columns());
         inputs.retain(|column| selection.needs(&model, column));
         let keep = distinct(&self.keep);
-        let file = self.common.file_spec(&model)?;
+        let file = self.common.files.file_spec(&model)?;
         let data =
             Unlabeled::open_part(&self.data, model.schema(), &file, &inputs, &keep, self.part)?;
         destination.check_is_none_of(data.files())?;

@@ -123,7 +123,7 @@ impl Args {
         let sides = [(users, &self.user_id), (items, &self.item_id)]
             .map(|(paths, id)| Side { paths, id: id.as_deref() });
         let exclude = if self.include_seen { &[] } else { exclude.as_slice() };
-        let file = self.common.file_spec(model)?;
+        let file = self.common.files.file_spec(model)?;
         let bar = Progress::new(format);
         Ok(Recommender::new(model, sides, exclude, &file, &|rows| {
             bar.add("read", rows, None, "rows");

@@ -1,5 +1,6 @@
 """Ranks all items for each user of a retrieval model (docs/reference/evaluation.md)."""
 
+import json
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -14,7 +15,7 @@ from downpour._evaluation._report import Slice
 from downpour._evaluation._retrieval._candidates import Candidates
 from downpour._evaluation._retrieval._columns import Columns
 from downpour._evaluation._retrieval._towers import Towers, Vectors
-from downpour._evaluation._slices import Slicer, add_ranking, rows_by_code
+from downpour._evaluation._slices import rows_by_code
 from downpour._native import PADDING
 from downpour._training._model import AttachedModel
 from downpour.data._batch import Batch
@@ -135,18 +136,45 @@ class _Targets(NamedTuple):
         return find(self.queries << 32 | self.items, queries << 32 | items)
 
     def slices(
-        self, slicer: Slicer, codes: NDArray[np.int16], of_row: Indices, cutoffs: Sequence[int]
-    ) -> Iterator[Slice]:
+        self,
+        slicer: _native.Slicer,
+        codes: NDArray[np.int16],
+        of_row: Indices,
+        cutoffs: Sequence[int],
+    ) -> list[Slice]:
         """Scores the targets of each slice's rows, whose ranks depend on no other target."""
         members = [rows_by_code(own) for own in codes]
-        for one, column, code in slicer.slices():
+
+        def ranking_of(column: int, code: int) -> _native.Ranking:
             own = np.unique(of_row[members[column][code]])
             own = own[own >= 0]
             _, lengths = np.unique(self.queries[own], return_counts=True)
             ranking = _native.Ranking(cutoffs)
             ranking.add_ranks(self.ranks[own], lengths)
-            add_ranking(one, ranking)
-            yield one
+            return ranking
+
+        slices: list[Slice] = json.loads(slicer.ranked(ranking_of))
+        return slices
+
+
+class _ListMetrics:
+    """The metrics of the lists that queries get."""
+
+    def __init__(self, cutoffs: Sequence[int], items: int) -> None:
+        self._cutoffs = cutoffs
+        self._ranking = _native.Ranking(cutoffs)
+        self._coverage = _native.CatalogCoverage(items)
+
+    def add(self, best: Indices, relevant: _Pairs) -> Indices:
+        """Adds each query's best candidates, and returns the ranks of the relevant ones."""
+        ranks = _ranks_in(best, relevant)
+        lengths = relevant.lists(len(best)).lengths
+        self._ranking.add_ranks(ranks, lengths)
+        self._coverage.add(best[lengths > 0].ravel(), best.shape[1])
+        return ranks
+
+    def report(self, unit: str) -> metrics._Ranked:
+        return metrics.ranking_report(self._ranking, unit, self._coverage.by_name(self._cutoffs))
 
 
 class Retrieval:
@@ -212,7 +240,7 @@ class Retrieval:
             )
 
     def report(
-        self, cutoffs: Sequence[int], warnings: Sequence[str], slicer: Slicer | None
+        self, cutoffs: Sequence[int], warnings: Sequence[str], slicer: _native.Slicer | None
     ) -> dict[str, object]:
         """Returns the report, which starts with the `warnings` about the data."""
         rows = _Rows(*map(np.concatenate, zip(*self._parts, strict=True)))
@@ -223,24 +251,23 @@ class Retrieval:
         candidates.choose(self._options.items, self._trained, rows.history_keys)
         is_per_user, sources, query_of = self._find_queries(rows)
         k = min(max(cutoffs), len(candidates.keys))
-        ranking = _native.Ranking(cutoffs)
-        baseline = _native.Ranking(cutoffs)
+        ranking = _ListMetrics(cutoffs, len(candidates.keys))
+        baseline = _ListMetrics(cutoffs, len(candidates.keys))
         ranked_parts = []
         first_query = 0
         for queries in self._groups(rows, sources, query_of, k):
             relevant = queries.relevant
-            lengths = relevant.lists(len(queries.vectors)).lengths
-            ranks = _ranks_in(search(queries, candidates, k, self._batch_size), relevant)
+            best = search(queries, candidates, k, self._batch_size)
             if self._trained is not None:
-                popular = _ranks_by(self._trained.counts.of(candidates.keys).chosen, queries)
-                ranks = np.where(queries.is_unknown[relevant.rows], popular, ranks)
-                baseline.add_ranks(popular, lengths)
-            ranking.add_ranks(ranks, lengths)
+                popular = _best_by(self._trained.counts.of(candidates.keys).chosen, queries, k)
+                best = np.where(queries.is_unknown[:, None], popular, best)
+                baseline.add(popular, relevant)
+            ranks = ranking.add(best, relevant)
             if slicer is not None:
                 ranked_parts.append([first_query + relevant.rows, relevant.items, ranks])
             first_query += len(queries.vectors)
         unit = "users" if is_per_user else "rows"
-        ranked = metrics.ranking_report(ranking, unit)
+        ranked = ranking.report(unit)
         report: dict[str, object] = {
             "samples": self._samples,
             "items": len(candidates.keys),
@@ -250,12 +277,12 @@ class Retrieval:
         }
         if self._trained is not None:
             report["unknown_users"] = int(rows.is_unknown[sources].sum())
-            report["popularity"] = metrics.ranking_report(baseline, unit).values
+            report["popularity"] = baseline.report(unit).values
         if slicer is not None:
             targets = _Targets(*map(np.concatenate, zip(*ranked_parts, strict=True)))
             of_row = targets.find(query_of, candidates.positions(rows.relevant))
             codes = np.concatenate(self._codes, 1)
-            report["slices"] = list(targets.slices(slicer, codes, of_row, cutoffs))
+            report["slices"] = targets.slices(slicer, codes, of_row, cutoffs)
         for message in (own := [*candidates.warnings, *self._warnings]):
             _log.warning("%s", message)
         if warnings or own:
@@ -372,13 +399,20 @@ def _ranks_in(best: Indices, relevant: _Pairs) -> Indices:
     return ranks
 
 
-def _ranks_by(scores: Floats, queries: _Queries) -> Indices:
-    """Returns the ranks of the relevant items, if all queries give the candidates these scores."""
-    places = np.empty(len(scores), np.int64)
-    places[np.argsort(-scores, kind="stable")] = np.arange(len(scores))
-    excluded = _Pairs(queries.excluded.rows, places[queries.excluded.items])
-    own: Indices = places[queries.relevant.items]
-    return own - excluded.count_below(queries.relevant.rows, own)
+def _best_by(scores: Floats, queries: _Queries, k: int) -> Indices:
+    """Like `search`, if all queries give the candidates these scores."""
+    order = np.argsort(-scores, kind="stable")
+    count = len(queries.vectors)
+    # A query's best candidates are among the first `k`, and one more for each that it excludes.
+    lengths = np.minimum(k + queries.excluded.lists(count).lengths, len(order))
+    rows = np.arange(count).repeat(lengths)
+    items = order[np.arange(len(rows)) - rows.searchsorted(rows)]
+    is_kept = ~queries.excluded.contains(rows, items)
+    rows, items = rows[is_kept], items[is_kept]
+    places = np.arange(len(rows)) - rows.searchsorted(rows)
+    best = np.full((count, k), -1)
+    best[rows[places < k], places[places < k]] = items[places < k]
+    return best
 
 
 def _relevant_items(batch: Batch, columns: Columns) -> Keys:
