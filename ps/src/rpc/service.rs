@@ -114,9 +114,10 @@ impl Shard for Service {
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<v1::ScanResponse>, Status> {
         check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
-        let v1::ScanRequest { job, incarnation, shard, epoch, variable, cursor, count, keys } =
-            request.into_inner();
-        let keys = Keys::new("keys", &keys)?;
+        let request = request.into_inner();
+        let v1::ScanRequest { job, incarnation, shard, epoch, variable, cursor, count, .. } =
+            request;
+        let keys = Keys::new("keys", &request.keys)?;
         let count = count.map(Storage::try_from).transpose()?;
         let (host, hosted) = find(&self.current, job, incarnation, ShardId(shard))?;
         let id = VariableId(variable);
@@ -127,10 +128,16 @@ impl Shard for Service {
         }
         let page = |state: &ShardState| {
             let Some(storage) = count else {
-                return state.scan(id, cursor, SCAN_PAGE_BYTES, &fetch);
+                return match request.weights_only {
+                    true => state.scan_weights(id, cursor, SCAN_PAGE_BYTES, &fetch),
+                    false => state.scan(id, cursor, SCAN_PAGE_BYTES, &fetch),
+                };
             };
             let mut response = state.count(id, cursor, storage.expire_after, keys)?;
-            response.count.as_mut()?.free_bytes = host.free_bytes();
+            let count = response.count.as_mut()?;
+            count.free_bytes = host.free_bytes();
+            let others = request.other_tables.iter();
+            count.other_rows = others.map(|&id| state.table_rows(VariableId(id))).collect();
             Some(response)
         };
         let page = hosted.shard.lock().read_rows(PrimaryEpoch(epoch), host.lease.contact(), page);

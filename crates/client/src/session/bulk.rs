@@ -245,6 +245,12 @@ impl Session {
         self.scan_in(&self.state(), variable)
     }
 
+    /// Starts to list the rows of a table. Its pages have only `keys`, and weights as `values`.
+    #[must_use]
+    pub fn scan_weights(&self, table: VariableId) -> Scan {
+        Scan { weights_only: true, ..self.scan(table) }
+    }
+
     fn scan_in(&self, state: &Arc<JobState>, variable: VariableId) -> Scan {
         Scan {
             session: self.clone(),
@@ -254,6 +260,8 @@ impl Session {
             cursor: 0,
             count: None,
             keys: Bytes::new(),
+            other_tables: Vec::new(),
+            weights_only: false,
             servers: Primaries::of_state(state),
         }
     }
@@ -280,6 +288,31 @@ impl Session {
     /// Fails if the session has ended, or a shard does not respond within the session's deadline.
     pub async fn count_rows(&self, table: &Variable) -> Result<RowCount, Error> {
         self.across_reshards(|state| self.count_rows_in(state, table)).await
+    }
+
+    /// Returns the number of rows of each table, with one request for each shard.
+    ///
+    /// # Errors
+    /// Fails as [`Session::count_rows`] does.
+    pub async fn table_rows(&self, tables: &[VariableId]) -> Result<Vec<u64>, Error> {
+        self.across_reshards(|state| self.table_rows_in(state, tables)).await
+    }
+
+    async fn table_rows_in(
+        &self,
+        state: Arc<JobState>,
+        tables: &[VariableId],
+    ) -> Result<Vec<u64>, Error> {
+        let Some((&first, others)) = tables.split_first() else { return Ok(Vec::new()) };
+        let other_tables = others.iter().map(|table| table.0).collect();
+        let mut scan = Scan { other_tables, ..self.scan_in(&state, first) };
+        let mut totals = vec![0; tables.len()];
+        for shard in (0..scan.shards).map(ShardId) {
+            let count = scan.look_up(shard, Vec::new()).await?;
+            let rows = std::iter::once(count.rows).chain(count.other_rows);
+            totals.iter_mut().zip(rows).for_each(|(total, rows)| *total += rows);
+        }
+        Ok(totals)
     }
 
     async fn count_rows_in(
@@ -389,6 +422,9 @@ pub struct Scan {
     count: Option<v1::Storage>,
     /// The keys that a count looks up.
     keys: Bytes,
+    /// The further tables whose rows a count has.
+    other_tables: Vec<u32>,
+    weights_only: bool,
     servers: Primaries,
 }
 
@@ -460,6 +496,8 @@ impl Scan {
                 cursor: self.cursor,
                 count: self.count,
                 keys: self.keys.clone(),
+                other_tables: self.other_tables.clone(),
+                weights_only: self.weights_only,
             };
             async move { primary.client.scan(request).await }
         };

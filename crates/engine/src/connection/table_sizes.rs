@@ -6,7 +6,6 @@ use std::time::Duration;
 use downpour_client::Error;
 use downpour_core::model::item_set;
 use downpour_core::model::spec::{Shape, Variable};
-use futures::future::try_join_all;
 
 use super::Connection;
 
@@ -20,17 +19,18 @@ pub struct TableSizes {
 }
 
 impl Connection {
-    /// Counts the rows of all embedding tables, with one request for each table and shard. Returns
-    /// `None` if that fails or takes longer than `timeout`.
+    /// Counts the rows of all embedding tables. Returns `None` if that fails or takes longer than
+    /// `timeout`.
     #[must_use]
     pub fn table_sizes(&self, timeout: Duration) -> Option<TableSizes> {
         let session = self.session();
-        let tables = Vec::from_iter(session.state().view.variables.iter().filter_map(countable));
+        let state = session.state();
+        let tables = state.view.variables.iter().filter(|variable| is_embedding_table(variable));
+        let (names, ids): (Vec<_>, Vec<_>) =
+            tables.map(|table| (table.spec.name.clone(), table.id)).unzip();
         let count = Box::pin(async {
             let job_steps = session.job_progress().await?.steps;
-            let counts = try_join_all(tables.iter().map(|table| session.count_rows(table))).await?;
-            let names = tables.iter().map(|table| table.spec.name.clone());
-            let rows = names.zip(counts.iter().map(|count| count.rows)).collect();
+            let rows = names.into_iter().zip(session.table_rows(&ids).await?).collect();
             Ok::<_, Error>(TableSizes { job_steps, rows })
         });
         let counted = self.cluster().block_on(async { tokio::time::timeout(timeout, count).await });
@@ -38,10 +38,6 @@ impl Connection {
     }
 }
 
-/// Returns an embedding table without its expiry, for which a count would read every row.
-fn countable(variable: &Variable) -> Option<Variable> {
-    let mut variable = variable.clone();
-    let Shape::Table(table) = &mut variable.spec.shape else { return None };
-    table.storage.expire_after = None;
-    item_set::owner(&variable.spec.name).is_none().then_some(variable)
+fn is_embedding_table(Variable { spec, .. }: &Variable) -> bool {
+    matches!(spec.shape, Shape::Table(_)) && item_set::owner(&spec.name).is_none()
 }

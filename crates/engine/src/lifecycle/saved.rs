@@ -96,7 +96,8 @@ impl Piece {
     #[must_use]
     pub fn without_state(self, weights: usize) -> Self {
         let rows = self.values.chunks((self.values.len() / self.keys.len().max(1)).max(1));
-        let values = rows.flat_map(|row| row.iter().take(weights)).copied().collect();
+        let mut values = Vec::with_capacity(self.values.len().min(self.keys.len() * weights));
+        rows.for_each(|row| values.extend_from_slice(&row[..weights.min(row.len())]));
         Self { values, steps: None, ..self }
     }
 

@@ -118,11 +118,10 @@ impl Variables {
         table: &TableHandle,
         mut each: impl FnMut(&[u64], &[f32]),
     ) -> Result<()> {
-        let mut scan = self.connection.session().scan(table.id());
-        while let Some(page) = self.connection.cluster().block_on_interruptible(scan.next())? {
-            let mut piece = crate::Piece::from(page).without_state(table.dim() as usize);
-            self.connection.session().state().view.project(table.id(), &mut piece.values);
-            each(&piece.keys, &piece.values);
+        let mut scan = self.connection.session().scan_weights(table.id());
+        while let Some(mut page) = self.connection.cluster().block_on_interruptible(scan.next())? {
+            self.connection.session().state().view.project(table.id(), &mut page.values);
+            each(&page.keys, &page.values);
         }
         Ok(())
     }

@@ -36,6 +36,27 @@ impl ShardState {
         let page = v1::Assignment { keys, values: values.freeze(), steps, ..Default::default() };
         Some(v1::ScanResponse { page: Some(page), next, count: None, imported_keys })
     }
+
+    /// Like [`ShardState::scan`], for only the keys and the weights of a table.
+    pub(crate) fn scan_weights(
+        &self,
+        id: VariableId,
+        cursor: u32,
+        bytes: usize,
+        fetch: &Fetch,
+    ) -> Option<v1::ScanResponse> {
+        let fetched = fetch.tables.first().map_or(&[][..], |(_, reads)| reads);
+        let table = self.table(id)?;
+        let (keys, values, next) = table.scan_columns(cursor, bytes, fetched, table.dim());
+        let keys = keys.into_iter().flat_map(u64::to_le_bytes).collect();
+        let page = v1::Assignment { keys, values: values.freeze(), ..Default::default() };
+        Some(v1::ScanResponse { page: Some(page), next, ..Default::default() })
+    }
+
+    /// Returns the number of rows of a table, or 0 if it is not defined.
+    pub(crate) fn table_rows(&self, id: VariableId) -> u64 {
+        self.table(id).map_or(0, table::Table::rows)
+    }
 }
 
 impl VariableState {

@@ -71,19 +71,30 @@ impl Table {
         bytes: usize,
         fetched: &[Read],
     ) -> (Vec<u64>, BytesMut, Option<u32>) {
+        self.scan_columns(cursor, bytes, fetched, self.width())
+    }
+
+    /// Like [`Table::scan`], for the first `columns` floats of each row.
+    pub(crate) fn scan_columns(
+        &self,
+        cursor: u32,
+        bytes: usize,
+        fetched: &[Read],
+        columns: usize,
+    ) -> (Vec<u64>, BytesMut, Option<u32>) {
         let range = self.page(cursor, bytes);
         let rows = self.rows_in(range.clone()).into_iter();
         let mut rows: Vec<(u64, u32)> = rows.map(|row| (self.headers().key(row), row)).collect();
         rows.sort_unstable();
         let (keys, rows): (Vec<u64>, Vec<u32>) = rows.into_iter().unzip();
         let mut copies = self.copy_cold(&rows, fetched).into_iter();
-        let mut out = BytesMut::with_capacity(rows.len() * self.width() * FLOAT_BYTES);
+        let mut out = BytesMut::with_capacity(rows.len() * columns * FLOAT_BYTES);
         let mut values = vec![0.0; self.width()];
         for row in rows {
             let copy = is_cold(row).then(|| copies.next()).flatten();
             let words = copy.as_deref().unwrap_or_else(|| self.arena.floats(row));
             self.settings.layout.decode(words, &mut values);
-            put_floats(&mut out, &values);
+            put_floats(&mut out, &values[..columns]);
         }
         (keys, out, range.end().checked_add(1))
     }

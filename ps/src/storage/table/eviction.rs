@@ -306,6 +306,7 @@ impl Table {
             missing_keys: (keys.len() - found.len()) as u64,
             pinned_keys: found.iter().filter(|&&row| self.is_pinned(row)).count() as u64,
             free_bytes: None,
+            other_rows: Vec::new(),
             missing: keys.iter().filter(|&key| !self.contains(key)).collect(),
         };
         (count, next)
