@@ -310,11 +310,13 @@ fn append(
     } else {
         numbers.push(column.number(i)?.unwrap_or(f64::NAN));
     }
-    for x in numbers {
-        if x.is_nan() {
-            return Err("a value is missing or NaN; replace it or remove the row".into());
-        }
-        out.push(narrow(*x)?);
+    let start = out.len();
+    out.extend(numbers.iter().map(|&x| x as f32));
+    if out[start..].iter().fold(true, |all, x| all & x.is_finite()) {
+        return Ok(());
     }
-    Ok(())
+    numbers.iter().try_for_each(|&x| match x.is_nan() {
+        true => Err("a value is missing or NaN; replace it or remove the row".into()),
+        false => narrow(x).map(drop),
+    })
 }

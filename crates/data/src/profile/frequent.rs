@@ -76,8 +76,11 @@ impl Frequent {
     }
 }
 
-fn sorted<S: Serializer>(counters: &HashMap<u64, Counter>, to: S) -> Result<S::Ok, S::Error> {
-    counters.iter().collect::<BTreeMap<_, _>>().serialize(to)
+pub(super) fn sorted<T: Serialize, S: Serializer>(
+    map: &HashMap<u64, T>,
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    map.iter().collect::<BTreeMap<_, _>>().serialize(to)
 }
 
 #[cfg(test)]

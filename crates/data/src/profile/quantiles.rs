@@ -1,8 +1,9 @@
 //! Summarizes the distribution of numbers.
 
-use std::collections::BTreeMap;
-
+use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
+
+use super::frequent::sorted;
 
 const BINS_MAX: usize = 2048;
 
@@ -16,7 +17,8 @@ const BINS_MAX: usize = 2048;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Quantiles {
     dropped_bits: u32,
-    bins: BTreeMap<u64, Bin>,
+    #[serde(serialize_with = "sorted")]
+    bins: HashMap<u64, Bin>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -50,7 +52,7 @@ impl Quantiles {
     #[must_use]
     pub fn quantile(&self, q: f64) -> Option<f64> {
         let mut rank = (q * self.count().checked_sub(1)? as f64).round() as u64;
-        for bin in self.bins.values() {
+        for (_, bin) in self.ascending() {
             if rank < bin.count {
                 return Some(if 2 * rank < bin.count { bin.min } else { bin.max });
             }
@@ -70,12 +72,18 @@ impl Quantiles {
     #[must_use]
     pub fn moments(&self, transform: impl Fn(f64) -> f64) -> (f64, f64) {
         let count = self.count() as f64;
-        let centers = self
-            .bins
-            .values()
-            .map(|bin| (transform(bin.min.midpoint(bin.max)), bin.count as f64 / count));
+        let bins = self.ascending();
+        let centers = bins
+            .iter()
+            .map(|(_, bin)| (transform(bin.min.midpoint(bin.max)), bin.count as f64 / count));
         let mean: f64 = centers.clone().map(|(x, share)| x * share).sum();
         (mean, centers.map(|(x, share)| (x - mean).powi(2) * share).sum::<f64>().sqrt())
+    }
+
+    fn ascending(&self) -> Vec<(u64, Bin)> {
+        let mut bins = Vec::from_iter(self.bins.iter().map(|(key, bin)| (*key, *bin)));
+        bins.sort_unstable_by_key(|(key, _)| *key);
+        bins
     }
 
     fn add(&mut self, new: Bin) {
@@ -94,10 +102,12 @@ impl Quantiles {
     fn shrink(&mut self, bits_min: u32) {
         while self.bins.len() > BINS_MAX || self.dropped_bits < bits_min {
             // Neighbors join once their highest differing bit is dropped. Skip to the first pair.
-            let pairs = self.bins.keys().zip(self.bins.keys().skip(1));
-            let next = pairs.map(|(a, b)| self.dropped_bits + (a ^ b).ilog2() + 1).min();
+            let bins = self.ascending();
+            let differences = bins.windows(2).map(|pair| pair[0].0 ^ pair[1].0);
+            let next = differences.min().map(|bits| self.dropped_bits + bits.ilog2() + 1);
             self.dropped_bits = next.filter(|_| self.dropped_bits >= bits_min).unwrap_or(bits_min);
-            std::mem::take(&mut self.bins).into_values().for_each(|bin| self.add(bin));
+            self.bins.clear();
+            bins.into_iter().for_each(|(_, bin)| self.add(bin));
         }
     }
 }
