@@ -20,7 +20,7 @@ use pyo3::pybacked::PyBackedBytes;
 use pyo3::types::PyBytes;
 use serde_json::json;
 
-use crate::arrays::{Array, array, key_array, to_vec};
+use crate::arrays::{Array, KeysIn, array, key_array, to_slice, to_vec};
 use crate::error::{raise, usage};
 use crate::signature::Signature;
 use crate::spec::variant_name;
@@ -296,6 +296,18 @@ pub(crate) fn hash<'py>(
     let keys = values.iter().map(|value| Ok(salt.encode(value)?.unwrap_or(PADDING_KEY)));
     let keys = keys.collect::<Result<_, String>>().map_err(PyValueError::new_err)?;
     Ok(key_array(py, keys))
+}
+
+/// Like [`hash`], for the decimal digits of integers.
+#[pyfunction]
+pub(crate) fn hash_integers<'py>(
+    py: Python<'py>,
+    table: &str,
+    values: KeysIn<'py>,
+) -> Array<'py, i64> {
+    let mut keys = Vec::new();
+    Salt::new(table).put_integer_keys(&to_slice(&values), &mut keys);
+    key_array(py, keys)
 }
 
 /// A batch in the layout of a `KeyedJaggedTensor`: the values of each feature follow those of the

@@ -156,6 +156,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(cluster::install_tls, module)?)?;
     module.add_function(wrap_pyfunction!(cluster::save_automatically, module)?)?;
     module.add_function(wrap_pyfunction!(data::hash, module)?)?;
+    module.add_function(wrap_pyfunction!(data::hash_integers, module)?)?;
     module.add_function(wrap_pyfunction!(plain::parse_size, module)?)?;
     module.add_function(wrap_pyfunction!(plain::time_unit, module)?)?;
     module.add_function(wrap_pyfunction!(export::assist_export, module)?)?;

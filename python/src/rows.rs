@@ -2,6 +2,7 @@
 
 use downpour_engine::batch::PADDING_KEY;
 use downpour_engine::{self as engine, IdFiles, Integers};
+use downpour_features::Salt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
@@ -16,6 +17,10 @@ pub(crate) struct KeyRule(pub(crate) engine::KeyRule);
 impl KeyRule {
     fn salts(&self) -> Vec<String> {
         self.0.salts().map(|salt| salt.text().into()).collect()
+    }
+
+    fn salt(&self) -> PyResult<Option<&str>> {
+        Ok(self.0.salt().map_err(PyValueError::new_err)?.map(Salt::text))
     }
 
     /// Returns the keys of IDs. An empty one becomes the padding key.

@@ -27,7 +27,7 @@ def salt_of(
     if column in hashed:
         return hashed[column]
     known = [table for table in tables if table in _keys.HASHED_TABLES]
-    distinct = np.unique(keys)
+    distinct = _keys.distinct(keys)
     is_large = (distinct >= _SMALL) | (distinct < -_SMALL)
     is_few = bool(known) and len(distinct) < _DISTINCT_FOR_SIGN
     if 2 * is_large.sum() <= len(distinct) or not (is_few or (distinct[is_large] < 0).any()):

@@ -6,7 +6,7 @@ import numbers
 import uuid
 from collections.abc import Callable, Sequence
 from itertools import accumulate
-from typing import Any, TypeGuard, cast
+from typing import Any, TypeGuard, TypeVar, cast
 
 import numpy as np
 import torch
@@ -16,6 +16,7 @@ from downpour import _native
 from downpour._base import _check, _torch_private
 
 Keys = NDArray[np.int64]
+_Integer = TypeVar("_Integer", bound=np.integer[Any])
 
 #: A tensor, an array or nested lists of integers or strings.
 Ids = ArrayLike | Sequence[object]
@@ -163,7 +164,8 @@ def hash_ids(table: str, ids: Ids, *, encoding: int | None = None) -> torch.Tens
             f"{_native.ENCODING}; omit `encoding`"
         )
     array = id_array(ids)
-    keys = torch.from_numpy(_hash(table, _texts(array), "ids").reshape(array.shape))
+    flat = _hash_integers(table, array) if _is_int64(array) else _hash(table, _texts(array), "ids")
+    keys = torch.from_numpy(flat.reshape(array.shape))
     HASHED_TABLES.add(table)
     keys = keys.to(ids.device) if isinstance(ids, torch.Tensor) else keys
     setattr(keys, _MARK, table)
@@ -188,13 +190,33 @@ def _texts(array: NDArray[np.generic]) -> list[str | bytes | None]:
     return list(map(str if array.dtype.kind in "iu" else _as_text, values))
 
 
+def _hash_integers(salt: str, array: NDArray[np.generic]) -> Keys:
+    return _native.hash_integers(salt, to_keys(array, salt, "ids").ravel())
+
+
+def _is_int64(array: NDArray[np.generic]) -> bool:
+    return array.dtype.kind in "iu" and np.can_cast(array.dtype, np.int64)
+
+
 def keys_by_rule(rule: _native.KeyRule, array: NDArray[np.generic]) -> Keys:
     """Returns the keys that training gives the IDs of an `id_array`, in its shape."""
-    texts = _encode_all(_texts(array), "ids")
+    texts = None if _is_int64(array) and array.size else _encode_all(_texts(array), "ids")
     try:
-        return rule.keys(texts).reshape(array.shape)
+        if texts is not None:
+            return rule.keys(texts).reshape(array.shape)
+        if (salt := rule.salt()) is None:
+            return to_keys(array, "", "ids")
+        return _hash_integers(salt, array).reshape(array.shape)
     except ValueError as error:
         raise ValueError(f"ids: {error}") from None
+
+
+def distinct(values: NDArray[_Integer]) -> NDArray[_Integer]:
+    """Like `np.unique`, whose hash table takes a hundred times as long for a million keys."""
+    ascending = np.sort(values, axis=None)
+    is_first = np.ones(len(ascending), dtype=np.bool_)
+    is_first[1:] = ascending[1:] != ascending[:-1]
+    return ascending[is_first]
 
 
 def checked_rows(keys: Keys, rows: ArrayLike, dim: int, argument: str) -> NDArray[np.float32]:
@@ -211,7 +233,7 @@ def checked_rows(keys: Keys, rows: ArrayLike, dim: int, argument: str) -> NDArra
         raise ValueError(f"{argument} must have shape {[len(keys), dim]}, got {[*array.shape]}")
     if not np.isfinite(array).all():
         raise ValueError(f"{argument} has a value that is not finite")
-    if len(np.unique(keys)) < len(keys) or (keys == _native.PADDING).any():
+    if len(distinct(keys)) < len(keys) or (keys == _native.PADDING).any():
         raise ValueError("ids has a repeated or missing value")
     return array
 

@@ -62,7 +62,11 @@ def _write(table: pa.Table) -> tuple[int, bytes]:
     digest = hashlib.sha256(repr(table.column_names).encode())
     file = io.BytesIO()
     schema = _decoded(table.slice(0, 1)).schema
-    with pq.ParquetWriter(file, schema, write_statistics=False) as writer:
+    # Only text shrinks enough to be worth the time.
+    texts = [field.name for field in schema if field.type in _TEXT_TYPES]
+    with pq.ParquetWriter(
+        file, schema, use_dictionary=texts, compression="none", write_statistics=False
+    ) as writer:
         for start in range(0, table.num_rows, _GROUP_ROWS):
             group = _decoded(table.slice(start, _GROUP_ROWS))
             writer.write_table(group)

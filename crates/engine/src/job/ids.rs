@@ -75,7 +75,10 @@ impl KeyRule {
     }
 
     /// Returns the salt of the IDs, or `None` if they are their own keys.
-    pub(super) fn salt(&self) -> std::result::Result<Option<&Salt>, String> {
+    ///
+    /// # Errors
+    /// Fails if the table's features have different salts, or are all crosses or buckets.
+    pub fn salt(&self) -> std::result::Result<Option<&Salt>, String> {
         match self.columns.split_first() {
             Some(((_, salt), others)) if others.iter().all(|(_, other)| other == salt) => {
                 Ok(salt.as_ref())

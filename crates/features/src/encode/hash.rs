@@ -62,7 +62,7 @@ impl Salt {
     }
 
     /// Appends the key of each integer's decimal digits.
-    pub(crate) fn put_integer_keys(&self, values: &[i64], keys: &mut Vec<u64>) {
+    pub fn put_integer_keys(&self, values: &[i64], keys: &mut Vec<u64>) {
         let mut digits = itoa::Buffer::new();
         let mut key = |&value: &i64| self.key(digits.format(value).as_bytes());
         let (groups, rest) = values.as_chunks::<LANES>();

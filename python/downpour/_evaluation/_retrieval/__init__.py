@@ -20,7 +20,7 @@ from downpour._native import PADDING
 from downpour._training._model import AttachedModel
 from downpour.data._batch import Batch
 from downpour.data._inputs import Indices, Lists, Mask, chosen_rows, find, last_rows
-from downpour.data._keys import Keys
+from downpour.data._keys import Keys, distinct
 from downpour.data._schema import Schema
 from downpour.data._source import Data
 from downpour.errors import UsageError
@@ -146,7 +146,7 @@ class _Targets(NamedTuple):
         members = [rows_by_code(own) for own in codes]
 
         def ranking_of(column: int, code: int) -> _native.Ranking:
-            own = np.unique(of_row[members[column][code]])
+            own = distinct(of_row[members[column][code]])
             own = own[own >= 0]
             _, lengths = np.unique(self.queries[own], return_counts=True)
             ranking = _native.Ranking(cutoffs)
@@ -311,7 +311,7 @@ class Retrieval:
     ) -> Iterator[_Queries]:
         """Divides the queries, because each has its own copy of its user's excluded items."""
         positions = self._candidates.positions
-        users = np.unique(rows.users[rows.users != PADDING])
+        users = distinct(rows.users[rows.users != PADDING])
         owners = find(users, rows.users[sources]) % (len(users) + 1)
         relevant = _Pairs(query_of, positions(rows.relevant))
         # A later history of the same user has that user's earlier relevant items.

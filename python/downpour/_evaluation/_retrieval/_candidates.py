@@ -12,7 +12,7 @@ from downpour._evaluation._retrieval._towers import Towers
 from downpour._training._item_set import Snapshot
 from downpour._training._model import AttachedModel
 from downpour.data._inputs import Indices, Inputs, Lists, find, last_rows
-from downpour.data._keys import Keys
+from downpour.data._keys import Keys, distinct
 from downpour.data._source import Data
 from downpour.errors import DataError, UsageError
 
@@ -160,7 +160,7 @@ class Candidates:
             if batch.longest[batch.locate(columns.item)[0]] > 1:
                 raise DataError(f"items: column {columns.item_column!r} has lists; pass single IDs")
             for history in columns.histories(batch).values():
-                listed = np.union1d(listed, history.keys)
+                listed = distinct(np.append(listed, history.keys))
             parts.append(Inputs.of(batch, names))
             # The data may be a long log of few items.
             if sum(map(len, parts)) > 4 * len(parts[0]):
