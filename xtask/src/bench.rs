@@ -14,11 +14,16 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 16] = [
+pub(crate) static BENCHMARKS: [Benchmark; 17] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
         prepare: |build| build.on_wheel("python_sdk.py", &[]),
+    },
+    Benchmark {
+        name: "wide",
+        description: "43 features of the package, each against what a user would otherwise use",
+        prepare: |build| build.on_wheel("wide.py", &[WIDE]),
     },
     Benchmark {
         name: "peers",
@@ -108,6 +113,8 @@ pub(crate) static BENCHMARKS: [Benchmark; 16] = [
 
 const FASTAPI: &str = "fastapi==0.168.5 httptools==0.9.0 numpy orjson==3.13.0 safetensors \
                        torch==2.11.0 uvicorn==0.58.0 uvloop==0.24.0";
+const WIDE: &str = "duckdb onnx onnxruntime onnxscript pandas polars safetensors scikit-learn \
+                    tritonclient[grpc]";
 /// Unlike `==`, `===` does not accept the CPU build, whose version ends in `+cpu`.
 const TORCH_WITH_CUDA: &str = "torch===2.11.0";
 const TENSORFLOW: &[&str] = &["tensorflow-cpu==2.22.1"];
