@@ -361,7 +361,9 @@ class Cluster:
         source = None if checkpoint is None else _check.location("checkpoint", checkpoint).uri()
         timeout = _check.number("timeout", timeout, 0.001, 1e9)
         native = self._native.open(_check.instance("name", name, str), source, timeout)
-        return self._add(native, name, index=None, location=None).job
+        handle = self._add(native, name, index=None, location=None)
+        handle.worker.session.is_copy = source is not None
+        return handle.job
 
     def _add(
         self, native: NativeJob, name: str, index: int | None, location: str | None

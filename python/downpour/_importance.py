@@ -150,7 +150,12 @@ class Importance:
             joined = (own for member in members for own in linked if member in own)
             found.append((name, list(dict.fromkeys(column for own in joined for column in own))))
         grouped = {column for _, columns in found for column in columns}
-        return found + [(own[0], own) for own in linked if own[0] not in grouped]
+        alone = [(own[0], own) for own in linked if own[0] not in grouped]
+        if taken := [name for name, _ in alone if name in groups]:
+            raise ValueError(
+                f"groups[{taken[0]!r}] is named like a column that it lacks; rename it"
+            )
+        return found + alone
 
     def _linked(self, present: Sequence[str]) -> list[list[str]]:
         """Groups the columns whose values make sense only in the same row."""

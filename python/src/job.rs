@@ -530,6 +530,28 @@ impl Job {
         self.with_job(py, move |job| job.key_rule(&table, feature.as_deref()).map(KeyRule))
     }
 
+    fn read_ids<'py>(
+        &self,
+        py: Python<'py>,
+        rule: &KeyRule,
+        paths: Vec<String>,
+        column: Option<String>,
+        integers: Option<String>,
+    ) -> PyResult<Array<'py, i64>> {
+        let (rule, files) = (rule.0.clone(), engine::IdFiles { paths, column });
+        let keys = self.with_job(py, move |job| {
+            let integers = integers.as_deref().map(str::parse).transpose().map_err(usage)?;
+            let mut keys = Vec::new();
+            job.read_ids(&rule, &[], &files, integers, |_, key| keys.push(key)).map(|()| keys)
+        })?;
+        Ok(key_array(py, keys))
+    }
+
+    fn require_hashed(&self, py: Python<'_>, table: String, ids: KeysIn<'_>) -> PyResult<()> {
+        let ids = to_keys(&ids);
+        self.with_job(py, move |job| job.require_hashed(&table, &ids))
+    }
+
     fn delete_rows(&self, py: Python<'_>, table: String, keys: KeysIn<'_>) -> PyResult<u64> {
         let keys = to_keys(&keys);
         self.with_state(py, move |job, state| {

@@ -1,14 +1,13 @@
 //! The IDs and single rows of a table, as seen by `downpour.Table`.
 
 use downpour_engine::batch::PADDING_KEY;
-use downpour_engine::{self as engine, IdFiles, Integers};
+use downpour_engine::{self as engine, Integers};
 use downpour_features::Salt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
 use crate::arrays::{Array, key_array};
-use crate::wait::wait;
 
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct KeyRule(pub(crate) engine::KeyRule);
@@ -17,6 +16,10 @@ pub(crate) struct KeyRule(pub(crate) engine::KeyRule);
 impl KeyRule {
     fn salts(&self) -> Vec<String> {
         self.0.salts().map(|salt| salt.text().into()).collect()
+    }
+
+    fn is_in_schema(&self) -> bool {
+        self.0.is_in_schema()
     }
 
     fn salt(&self) -> PyResult<Option<&str>> {
@@ -28,22 +31,6 @@ impl KeyRule {
         let keys =
             ids.iter().map(|id| Ok(self.0.key(id, Some(Integers::Ids))?.unwrap_or(PADDING_KEY)));
         Ok(key_array(py, keys.collect::<Result<_, String>>().map_err(PyValueError::new_err)?))
-    }
-
-    fn read<'py>(
-        &self,
-        py: Python<'py>,
-        paths: Vec<String>,
-        column: Option<String>,
-        integers: Option<&str>,
-    ) -> PyResult<Array<'py, i64>> {
-        let integers = integers.map(str::parse).transpose().map_err(PyValueError::new_err)?;
-        let rule = self.0.clone();
-        let read = move || {
-            let mut keys = Vec::new();
-            rule.read(&IdFiles { paths, column }, integers, |_, key| keys.push(key)).map(|()| keys)
-        };
-        Ok(key_array(py, wait(py, read)?))
     }
 }
 

@@ -254,3 +254,29 @@ def test_best_model_does_not_bring_a_row_back(tmp_path, epoch):
 
         model.learn({"user": ["alan"]}, 1, delete, epochs=3, validation=validation)
         assert stored(job, "user") == keys_of(["alan"]).tolist()
+
+
+@pytest.mark.usefixtures("without_network")
+@pytest.mark.parametrize("command", ["delete", "purge"])
+def test_stop_by_a_callback_does_not_bring_a_row_back(tmp_path, command):
+    class Eraser(downpour.callbacks.Callback):
+        def on_metrics(self, event):
+            if event.validation is not None and event.validation.number == 2:
+                cluster.psctl("table", command, JOB, "user", "ada", "--yes")
+                event.stop()
+
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(tmp_path / "checkpoints")
+        model = Visits(job)
+        model.learn({"user": ["ada"]})
+        scores = iter(range(100, 0, -1))
+        validation = downpour.Validation(lambda: {"auc": next(scores) / 100}, keep_best=True)
+        options = {"epochs": 50, "validation": validation, "callbacks": [Eraser()]}
+
+        def loss(batch):
+            return model.unused.sum() - model(batch).sum()
+
+        assert job.fit(model, {"user": ["alan"] * 64}, SCHEMA, loss=loss, **options)[
+            "stopped_early"
+        ]
+        assert stored(job, "user") == keys_of(["alan"]).tolist()

@@ -128,6 +128,32 @@ def test_deleted_item_is_not_drawn_as_a_negative(cluster, job):
     assert stored(job, "item") == stored(job, "item.item_set.counts") == left
 
 
+def test_drawn_item_does_not_restore_its_deleted_seller(job):
+    schema = {"dim": 4, "key": [{"columns": ["user", "item", "seller"], "raw": True}]}
+    model = TwoTower(schema, ["item", "seller"], hidden=[], output_dim=4)
+    log = pd.DataFrame({"user": range(40), "item": [0, 1, 2, 3] * 10, "seller": [7, 8] * 20})
+    job.fit(model, log, batch_size=8)
+    assert job.table("seller").delete([7]) == 1
+    job.fit(model, log[log["seller"] == 8], batch_size=8)
+    assert (stored(job, "seller"), model.item_set.size()) == ([8], 4)
+
+
+def test_ids_are_not_hashed_for_a_table_of_plain_integers(cluster, job, tmp_path):
+    Counter(job).push(torch.tensor([7, 8]))
+    (tmp_path / "ids.txt").write_text("9\n7\n")
+    for ids in ({"ids": [9, 7]}, {"file": tmp_path / "ids.txt"}):
+        with pytest.raises(downpour.errors.UsageError, match="has a row for the key 7"):
+            job.table("t").delete(**ids, integers="ids")
+    with pytest.raises(subprocess.CalledProcessError):
+        psctl(cluster, "table", "delete", job.name, "t", "7", "--integers=ids", "--yes")
+    assert stored(job) == [7, 8]
+
+
+def test_hashes_are_refused_for_a_raw_table(job):
+    with pytest.raises(ValueError, match="`raw`"):
+        train(job, {"key": [7]}, RAW).delete(downpour.hash_ids("t", [7]))
+
+
 def test_integers_of_a_hashed_table_need_their_kind(job):
     table = train(job, {"key": [7, LARGE, LARGE]})
     for call in (table.read, table.inspect, table.delete):

@@ -11,6 +11,8 @@ use crate::source::format::FileName;
 
 /// The name that errors give the lines of a text file.
 const LINE_COLUMN: &str = "id";
+/// The names of an only column of IDs. Beside other columns, it may have the IDs of requests.
+const GENERIC_COLUMNS: [&str; 2] = [LINE_COLUMN, "ids"];
 
 /// Files with one ID in each row. A `.txt` file has one in each line, and no header.
 #[derive(Clone, Debug, Default)]
@@ -52,7 +54,14 @@ impl IdFiles {
                     let chunk = chunk?;
                     let schema = chunk.batch.schema_ref();
                     let present = schema.fields().iter().map(|field| field.name().as_str());
-                    let at = find_column(file, &Vec::from_iter(present), names)?;
+                    let present = Vec::from_iter(present);
+                    let is_generic = |name: &str| {
+                        GENERIC_COLUMNS.iter().any(|own| name.trim().eq_ignore_ascii_case(own))
+                    };
+                    let at = match present[..] {
+                        [only] if self.column.is_none() && is_generic(only) => 0,
+                        _ => find_column(file, &present, names)?,
+                    };
                     let (file, column) = (file.to_owned(), schema.field(at).name().clone());
                     let ids = match Column::new(schema.field(at), chunk.batch.column(at), &PLAIN) {
                         Ok(ids) => ids,

@@ -4,6 +4,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -186,10 +187,24 @@ class SharedItems:
             self._row_change = row_change
             self.forget()
 
+    def _without_deleted_keys(self, snapshot: Snapshot) -> Snapshot:
+        """A drawn item would give a row to a deleted ID among its inputs, such as its seller."""
+        if self._row_change is None or snapshot.inputs is None:
+            return snapshot
+        native = self._session.native
+        features = dict(snapshot.inputs.features)
+        tables = native.variables()
+        for own in self.side.schema.features:
+            if own.name in features and own.name != self.side.id and own.table in tables:
+                lists = features[own.name]
+                missing = native.missing_keys(own.table, lists.keys)
+                features[own.name] = lists.where(~np.isin(lists.keys, missing))
+        return snapshot._replace(inputs=replace(snapshot.inputs, features=features))
+
     def _current(self) -> Snapshot:
         self._forget_after_deletion()
         if self._snapshot is None:
-            self._snapshot = self.read()
+            self._snapshot = self._without_deleted_keys(self.read())
             self._steps_since_read = 0
             self._occurrences_since_read = 0.0
         return self._snapshot

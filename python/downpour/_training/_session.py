@@ -140,6 +140,8 @@ class Session:
         #: The value of `pushes` when the rejected keys were last counted.
         self._counted_pushes = 0
         self._is_in_group = False
+        #: Whether the job is a temporary copy of a checkpoint.
+        self.is_copy = False
         self.saves = Saves(checkpoints)
         self.key_kinds = KeyKinds()
         for feature in schema.features if (schema := self.schema) else ():
@@ -336,6 +338,11 @@ class Session:
     def delete_rows(self, table: str, keys: Keys) -> int:
         self.saves.note_update()
         rows = self.native.delete_rows(table, keys)
+        if self.is_copy:
+            self.native.warn(
+                "the rows have left only this temporary copy of the checkpoint; to erase them, use "
+                "`psctl checkpoint restore` and `psctl table purge`"
+            )
         # Without a loop, nothing else may save the job, and a restore would bring the rows back.
         if self.iteration is None and not self._is_in_group:
             self.native.save_periodic()

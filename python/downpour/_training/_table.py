@@ -125,16 +125,22 @@ class Table:
                 raise ValueError(
                     'ids is a result of hash_ids, and so has keys; omit integers="ids"'
                 )
-            if salts and salt not in salts:
+            if rule.is_in_schema() and salt not in salts:
+                actual = f"hashes it with {salts[0]!r}" if salts else "has it as `raw`"
                 raise ValueError(
-                    f"ids was hashed for {salt!r}, but the schema hashes table {self.name!r} with "
-                    f'{salts[0]!r}; pass the IDs themselves, with integers="ids"'
+                    f"ids was hashed for {salt!r}, but the schema of table {self.name!r} {actual}; "
+                    'pass the IDs themselves, with integers="ids"'
                 )
             return to_keys(ids, self.name, "ids")
         array = id_array(ids)
         has_numbers = array.dtype.kind in "iubf" or (
             array.dtype == object and any(isinstance(item, numbers.Number) for item in array.flat)
         )
+        if integers == "ids" and has_numbers and not rule.is_in_schema():
+            is_float = array.dtype.kind in "bf"
+            whole = np.nan_to_num(array).astype(np.int64) if is_float else array
+            if (plain := integer_keys(whole, "ids")) is not None:
+                self._session.native.require_hashed(self.name, plain)
         if integers == "ids" or not has_numbers:
             return keys_by_rule(rule, array)
         keys = to_keys(ids, self.name, "ids")
@@ -206,7 +212,7 @@ class Table:
             file: In place of `ids`, data files with a column of IDs, or `.txt` files with one in
                 each line.
             column: The column of `file`. Default: the one that is named like the feature's column
-                or the table, `id` or `ids`.
+                or the table, or an only one that is named `id` or `ids`.
             integers: What integers are. A file with integers needs it unless the table's columns
                 are `raw`.
             feature: The feature whose hashing applies.
@@ -228,7 +234,8 @@ class Table:
         elif ids is None and file is not None:
             if column is not None:
                 _check.instance("column", column, str)
-            keys = self._rule(integers, feature).read(_check.paths("file", file), column, integers)
+            rule, paths = self._rule(integers, feature), _check.paths("file", file)
+            keys = self._session.native.read_ids(rule, paths, column, integers)
         else:
             raise TypeError("pass either ids, or file with an optional column")
         keys = keys[keys != _native.PADDING]

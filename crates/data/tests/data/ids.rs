@@ -9,7 +9,7 @@ fn read(name: &str, content: &str, column: Option<&str>) -> Result<Vec<String>> 
     let dir = TestDir::new();
     let files = IdFiles { paths: vec![dir.file(name, content)], column: column.map(Into::into) };
     let mut ids = Vec::new();
-    files.for_each(&["user".into(), "id".into()], |id| {
+    files.for_each(&["user".into()], |id| {
         ids.push(String::from_utf8_lossy(id).into_owned());
         if id == b"bad" { Err("is refused".into()) } else { Ok(()) }
     })?;
@@ -33,7 +33,14 @@ fn ids_come_from_lines_or_from_the_named_column() {
 #[test]
 fn first_id_is_never_taken_for_a_header() {
     let error = message(read("x.csv", "ada\nalan\n", None));
-    assert!(error.contains("no column is called user or id") && error.contains(".txt"), "{error}");
+    assert!(error.contains("no column is called user,") && error.contains(".txt"), "{error}");
+}
+
+#[test]
+fn id_beside_other_columns_must_be_chosen() {
+    let content = "id,who\n1,ada\n";
+    assert!(message(read("x.csv", content, None)).contains("no column is called user,"));
+    assert_eq!(read("x.csv", content, Some("id")).unwrap(), ["1"]);
 }
 
 #[test]

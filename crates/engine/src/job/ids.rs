@@ -7,6 +7,7 @@ use downpour_core::setting::Setting;
 use downpour_data::IdFiles;
 use downpour_features::encode::canonical;
 use downpour_features::{Salt, Schema, Source};
+use foldhash::HashSet;
 
 use super::Job;
 use crate::{Error, Result};
@@ -67,6 +68,12 @@ impl KeyRule {
     /// Returns the columns that have the table's IDs.
     pub(super) fn columns(&self) -> Vec<String> {
         self.columns.iter().map(|(column, _)| column.clone()).collect()
+    }
+
+    /// Returns true if the job's schema has features in this table.
+    #[must_use]
+    pub fn is_in_schema(&self) -> bool {
+        !self.columns.is_empty() || !self.derived.is_empty()
     }
 
     /// Returns the salts with which the schema hashes values for this table.
@@ -132,29 +139,16 @@ impl KeyRule {
         }
     }
 
-    /// Passes each ID in `files` to `each`, with its key.
-    ///
-    /// # Errors
-    /// Fails as [`KeyRule::key`] and [`IdFiles::for_each`] do.
-    pub fn read(
-        &self,
-        files: &IdFiles,
-        integers: Option<Integers>,
-        mut each: impl FnMut(&[u8], u64),
-    ) -> Result<()> {
+    /// Returns the names of a file's column with this table's IDs, most specific first.
+    fn usual_columns(&self, integers: Option<Integers>) -> Vec<String> {
         let mut usual = match integers {
             Some(Integers::Keys) => vec!["key".into(), "keys".into()],
             _ => self.columns(),
         };
-        for name in [&self.table, "id", "ids"] {
-            if usual.iter().all(|known| known != name) {
-                usual.push(name.into());
-            }
+        if !usual.contains(&self.table) {
+            usual.push(self.table.clone());
         }
-        Ok(files.for_each(&usual, |id| {
-            self.key(id, integers)?.into_iter().for_each(|key| each(id, key));
-            Ok(())
-        })?)
+        usual
     }
 }
 
@@ -168,12 +162,62 @@ impl Job {
         self.listed_table(table)?;
         let owner = item_set::owner(table).unwrap_or(table);
         let rule = KeyRule::new(self.model_record().model()?.schema.as_ref(), owner, feature);
-        match feature.filter(|_| rule.columns.is_empty() && rule.derived.is_empty()) {
+        match feature.filter(|_| !rule.is_in_schema()) {
             Some(name) => Err(Error::usage(format!(
                 "the job's schema has no feature {name:?} in table {table:?}; correct or omit {}",
                 Setting::Named("feature")
             ))),
             None => Ok(rule),
+        }
+    }
+
+    /// Passes each of `ids`, and then each ID in `files`, to `each`, with its key. Act on them only
+    /// once this has succeeded.
+    ///
+    /// # Errors
+    /// Fails as [`KeyRule::key`], [`IdFiles::for_each`] and [`Job::require_hashed`] do.
+    pub fn read_ids(
+        &self,
+        rule: &KeyRule,
+        ids: &[String],
+        files: &IdFiles,
+        integers: Option<Integers>,
+        mut each: impl FnMut(&[u8], u64),
+    ) -> Result<()> {
+        let may_be_keys = !rule.is_in_schema() && integers == Some(Integers::Ids);
+        let mut as_keys = Vec::new();
+        let mut add = |id: &[u8]| {
+            let key = rule.key(id, integers)?;
+            key.into_iter().for_each(|key| each(id, key));
+            if may_be_keys {
+                as_keys.extend(rule.key(id, Some(Integers::Keys)).ok().flatten());
+            }
+            Ok::<_, String>(key.is_some())
+        };
+        for id in ids {
+            if !add(id.as_bytes()).map_err(Error::usage)? {
+                return Err(Error::usage("an ID is empty"));
+            }
+        }
+        files.for_each(&rule.usual_columns(integers), |id| add(id).map(drop))?;
+        self.require_hashed(&rule.table, &as_keys)
+    }
+
+    /// Checks that a table that no schema describes does not have these integer IDs as its keys.
+    /// Their hashes would then name no row, and a deletion would seem to have nothing to do.
+    ///
+    /// # Errors
+    /// Fails if one of them has a row, or if the cluster fails.
+    pub fn require_hashed(&self, table: &str, ids: &[u64]) -> Result<()> {
+        let missing = HashSet::from_iter(self.variables().missing_keys(table, ids)?);
+        match ids.iter().find(|id| !missing.contains(id)) {
+            None => Ok(()),
+            Some(id) => Err(Error::usage(format!(
+                "table {table:?} has a row for the key {}, so its program does not hash integer \
+                 IDs; set {} to keys",
+                id.cast_signed(),
+                Setting::Named("integers")
+            ))),
         }
     }
 }

@@ -377,6 +377,12 @@ impl State {
         }
     }
 
+    /// Returns true if rows have changed since the best model was chosen. `import` is as in
+    /// [`Observed`].
+    pub(super) fn is_best_outdated(&self, import: Option<u64>) -> bool {
+        self.best.as_ref().is_some_and(|best| best.saved) && self.import != import
+    }
+
     /// Records the metrics of the model.
     pub(super) fn observe(
         &mut self,

@@ -184,6 +184,11 @@ impl Validator {
         v1::ValidationResult { state: json!(state).to_string(), best, stop, keep_best }
     }
 
+    fn has_outdated_best(&self) -> Result<bool> {
+        let keeps_best = self.options.as_ref().is_some_and(Validation::keeps_best);
+        Ok(keeps_best && self.state.is_best_outdated(self.best.last_import()?))
+    }
+
     /// Logs the latest result if it is new.
     fn follow(&mut self) -> Result<()> {
         if let Some(view) = self.tasks.validation_since(Some(self.view.phase)) {
@@ -292,7 +297,8 @@ impl Steps {
                 return Ok(event);
             }
             match (is_validator, validator.tasks.wanted_stop()) {
-                (true, Some(Stop::AtOnce)) => {
+                // Only a validation forgets a best model that has deleted rows.
+                (true, Some(Stop::AtOnce)) if !validator.has_outdated_best()? => {
                     validator.tasks.set_result(validator.result(&validator.state, None, true));
                 }
                 (true, _) => break (event, validator),

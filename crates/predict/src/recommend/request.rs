@@ -84,8 +84,13 @@ impl Request {
         if request.retrieve.is_some_and(|count| count < request.k.unwrap_or(0)) {
             return Err(invalid("retrieve", "it must be at least k"));
         }
-        if matches!(&request.output, Some(Order::WeightedSum(weights)) if weights.is_empty()) {
-            return Err(invalid("output", "it has no weight; name at least one output"));
+        if let Some(Order::WeightedSum(weights)) = &request.output {
+            if weights.is_empty() {
+                return Err(invalid("output", "it has no weight; name at least one output"));
+            }
+            if let Some((name, _)) = weights.iter().find(|(_, weight)| !weight.is_finite()) {
+                return Err(invalid("output", format!("the weight of {name:?} is too large")));
+            }
         }
         Ok(request)
     }

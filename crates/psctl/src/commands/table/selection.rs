@@ -17,8 +17,8 @@ pub(super) struct Selection {
     /// Files with IDs: data files with a column of them, or .txt files with one in each line
     #[arg(long, value_name = "FILE", num_args = 1..)]
     from: Vec<String>,
-    /// Column with the IDs [default: the one named like the feature's column or the table, `id` or
-    /// `ids`]
+    /// Column with the IDs [default: the one named like the feature's column or the table, or an only
+    /// one named `id` or `ids`]
     #[arg(long, value_name = "NAME", requires = "from")]
     column: Option<String>,
     /// Whether integers are IDs of the data, or the table's 64-bit keys. Required for integers,
@@ -51,18 +51,14 @@ impl Selection {
     }
 
     /// Passes each ID to `each`, with its key.
-    pub(super) fn for_each(
-        &self,
-        job: &Job,
-        mut each: impl FnMut(&[u8], u64),
-    ) -> anyhow::Result<()> {
+    pub(super) fn for_each(&self, job: &Job, each: impl FnMut(&[u8], u64)) -> anyhow::Result<()> {
         let rule = job.key_rule(&self.table, self.feature.as_deref())?;
-        for id in self.ids.iter().map(String::as_bytes) {
-            let key = rule.key(id, self.integers).map_err(Exit::Usage)?;
-            each(id, key.ok_or_else(|| Exit::Usage("an ID is empty".into()))?);
+        // An invalid argument is a usage error, and an invalid file is not.
+        for id in &self.ids {
+            rule.key(id.as_bytes(), self.integers).map_err(Exit::Usage)?;
         }
         let files = IdFiles { paths: self.from.clone(), column: self.column.clone() };
-        Ok(rule.read(&files, self.integers, each)?)
+        Ok(job.read_ids(&rule, &self.ids, &files, self.integers, each)?)
     }
 
     /// Returns the distinct keys, and the number of them that have a row.
