@@ -85,7 +85,8 @@ def _members(value: object) -> Iterable[object]:
         return [value.fget]
     if isinstance(value, FunctionType):
         return [id(value.__code__), *_read_by(value)]
-    if isinstance(value, ModuleType) or _is_of_library(
+    # An optimizer of the user's own changes as it trains or loads, and no network has its state.
+    if isinstance(value, ModuleType | torch.optim.Optimizer) or _is_of_library(
         value if isinstance(value, type) else type(value)
     ):
         return []
