@@ -1,7 +1,9 @@
 """Exceeds each limit of docs/reference/limits.md, and checks the memory below them."""
 
+import http.client
 import json
 import re
+import select
 import socket
 import time
 import urllib.error
@@ -196,6 +198,23 @@ def test_scores_do_not_depend_on_how_rows_are_cut(din, tmp_path):
             np.testing.assert_allclose(reply["outputs"][0]["data"], alone[items], atol=1e-6)
         drift = json.loads(call(addresses[-1], "/v2/models/din/drift"))
         assert drift["rows"] == 2 * len(items)
+
+
+def test_short_requests_go_on_during_long_ones(din, tmp_path):
+    route, history = "/v2/models/din/infer", np.arange(200)[None] % 9
+    short, long = (request(user=[3], item=np.arange(n) % 11, history=history) for n in (1, 6000))
+    with serve(tmp_path / "log", "--model", din) as addresses, ExitStack() as stack:
+        # Each of the server's two threads gets one.
+        waiting = [http.client.HTTPConnection(addresses[-1], timeout=120) for _ in range(2)]
+        for client in waiting:
+            stack.callback(client.close)
+            client.request("POST", route, long)
+        replies = [json.loads(call(addresses[-1], route, short)) for _ in range(3)]
+        assert not select.select([client.sock for client in waiting], [], [], 0)[0]
+        replies += [json.load(client.getresponse()) for client in waiting]
+    scores = [reply["outputs"][0]["data"] for reply in replies]
+    assert list(map(len, scores)) == [1, 1, 1, 6000, 6000]
+    assert [own[0] for own in scores] == pytest.approx([scores[0][0]] * 5, abs=1e-6)
 
 
 @pytest.fixture(scope="module")

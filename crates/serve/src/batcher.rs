@@ -1,7 +1,8 @@
 //! Scores the waiting requests of one thread together.
 //!
 //! A request whose rows are on disk or on another server moves to a second queue. The thread goes
-//! on scoring while the batches of that queue wait for their rows.
+//! on scoring while the batches of that queue wait for their rows. A long request goes to the
+//! threads of recommendations, because its own thread could meanwhile not even answer a probe.
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -72,6 +73,7 @@ pub(crate) struct Batcher {
     pub(crate) server: Arc<Server>,
     pub(crate) backlog: Arc<Backlog>,
     jobs: mpsc::UnboundedSender<Job>,
+    scorer: Arc<Scorer>,
 }
 
 impl Batcher {
@@ -83,7 +85,9 @@ impl Batcher {
         let (jobs, queue) = mpsc::unbounded_channel();
         let limit_ms = server.config.queue_ms + 2 * server.config.batch_delay_ms;
         let backlog = Backlog::new(limit_ms, 1, &server.metrics).into();
-        (Self { server: server.clone(), backlog, jobs }, run(server, queue, stopping))
+        let tallies = Vec::from_iter(server.models.iter().map(|served| served.drift.add_thread()));
+        let scorer = Arc::new(Scorer { server: server.clone(), tallies });
+        (Self { server, backlog, jobs, scorer: scorer.clone() }, run(scorer, queue, stopping))
     }
 
     /// Queues `inputs` and waits for their scores.
@@ -94,23 +98,38 @@ impl Batcher {
         }
         let permits = self.server.queue.reserve(inputs.bytes())?;
         let (reply, scores) = oneshot::channel();
-        self.server.metrics.queue.inc();
-        // If the task is gone, the reply is dropped.
-        _ = self.jobs.send(Job { inputs, encoded: None, reply, _permits: permits });
-        self.backlog.wait_for(scores).await.unwrap_or_else(|_| {
+        let job = Job { inputs, encoded: None, reply, _permits: permits };
+        let answer = if job.inputs.is_long() {
+            self.server.search_backlog.admit()?;
+            self.server.search_backlog.wait_for(self.answer_apart(job)).await;
+            scores.await
+        } else {
+            self.server.metrics.queue.inc();
+            // If the task is gone, the reply is dropped.
+            _ = self.jobs.send(job);
+            self.backlog.wait_for(scores).await
+        };
+        answer.unwrap_or_else(|_| {
             Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, "the server is shutting down"))
         })
+    }
+
+    /// Answers a job on another thread, while this one drives the fetch of its rows.
+    async fn answer_apart(&self, job: Job) {
+        let turn = self.server.search_threads.clone().acquire_owned().await.ok();
+        let answer = Box::pin(self.scorer.clone().answer(vec![job], turn));
+        let runtime = tokio::runtime::Handle::current();
+        _ = tokio::task::spawn_blocking(move || runtime.block_on(answer)).await;
     }
 }
 
 async fn run(
-    server: Arc<Server>,
+    scorer: Arc<Scorer>,
     mut queue: mpsc::UnboundedReceiver<Job>,
     stopping: CancellationToken,
 ) {
-    let tallies = Vec::from_iter(server.models.iter().map(|served| served.drift.add_thread()));
+    let server = &scorer.server;
     let delay = Duration::from_millis(server.config.batch_delay_ms);
-    let scorer = Arc::new(Scorer { server: server.clone(), tallies });
     let (cold_jobs, cold_queue) = mpsc::unbounded_channel();
     tokio::spawn(run_cold(scorer.clone(), cold_queue));
     while let Some(first) = queue.recv().await {
@@ -242,27 +261,27 @@ impl Scorer {
         let predictor = &model.predictor;
         let tally = &self.tallies[model.position];
         let start = Instant::now();
-        let record_fetch = || {
-            if predictor.needs_fetch() {
-                self.server.metrics.fetch_latency.observe(start.elapsed().as_secs_f64());
-            }
+        let (columns, together, mut encoded);
+        let ready = if first.is_scored_alone() {
+            columns = arrow::columns(&[first]).map_err(Error::internal)?;
+            predictor.fetch_columns(first.selection, &columns).await?
+        } else {
+            // Either all jobs of a batch are encoded, or none.
+            together = encode_together(jobs)?;
+            encoded = Vec::from_iter(&together);
+            encoded.extend(jobs.iter().filter_map(|job| job.encoded.as_ref()));
+            predictor.fetch_scores(&encoded).await?
         };
-        if first.is_scored_alone() {
-            let columns = arrow::columns(&[first]).map_err(Error::internal)?;
-            let ready = predictor.fetch_columns(first.selection, &columns).await?;
-            record_fetch();
-            let mut counted = predictor.tally();
-            let predictions = ready.run(Some(&mut counted))?;
-            tally.lock().of(model).merge(&counted);
-            return Ok(predictions);
+        if predictor.needs_fetch() {
+            self.server.metrics.fetch_latency.observe(start.elapsed().as_secs_f64());
         }
-        // Either all jobs of a batch are encoded, or none.
-        let together = encode_together(jobs)?;
-        let mut encoded = Vec::from_iter(&together);
-        encoded.extend(jobs.iter().filter_map(|job| job.encoded.as_ref()));
-        let ready = predictor.fetch_scores(&encoded).await?;
-        record_fetch();
-        Ok(ready.run(Some(tally.lock().of(model)))?)
+        if !first.is_scored_alone() && !first.is_long() {
+            return Ok(ready.run(Some(tally.lock().of(model)))?);
+        }
+        let mut counted = predictor.tally();
+        let predictions = ready.run(Some(&mut counted))?;
+        tally.lock().of(model).merge(&counted);
+        Ok(predictions)
     }
 }
 

@@ -85,7 +85,7 @@ pub(crate) struct Config {
     /// Number of servers of --peers that hold each slice of the rows
     #[arg(long, value_name = "N")]
     pub(crate) copies: u32,
-    /// Number of threads that score requests. As many again compute recommendations
+    /// Number of threads that score requests. As many again take recommendations and long requests
     #[arg(long, value_name = "N")]
     pub(crate) threads: usize,
     /// Number of rows at which a batch takes no more requests

@@ -114,6 +114,10 @@ impl Inputs {
             || self.columns.iter().any(|column| column.values.rows < self.rows)
     }
 
+    pub(crate) fn is_long(&self) -> bool {
+        self.model.predictor.is_long_run(self.rows)
+    }
+
     /// Returns the positions of the elements in a row of `tensor`.
     #[inline]
     fn row(&self, tensor: &Tensor, row: usize) -> Range<usize> {

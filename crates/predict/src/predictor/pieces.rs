@@ -12,6 +12,9 @@ use crate::runtime::Network;
 /// The working memory of one piece. Larger ones are no faster, because they leave the CPU's caches.
 const PIECE_BYTES: usize = 32 << 20;
 
+/// A run of more pieces takes about a tenth of a second, or more.
+const SHORT_PIECES_MAX: usize = 4;
+
 /// The working memory that rows need in one network.
 pub(super) struct Cost<'a> {
     row_bytes: usize,
@@ -61,6 +64,12 @@ impl Cost<'_> {
 }
 
 impl Predictor {
+    /// Returns true if scoring this many rows takes so long that other requests should not wait.
+    #[must_use]
+    pub fn is_long_run(&self, rows: usize) -> bool {
+        self.network.row_bytes().saturating_mul(rows) > SHORT_PIECES_MAX * PIECE_BYTES
+    }
+
     pub(super) fn cost<'a>(&'a self, network: &Network, shared: &'a [bool]) -> Cost<'a> {
         Cost { row_bytes: network.row_bytes(), key_bytes: self.shared.feed.key_bytes(), shared }
     }
