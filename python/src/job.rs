@@ -67,7 +67,7 @@ impl Job {
         Self(Local::new(Shared { job, stop, tracker, metric_events, state, passes }))
     }
 
-    fn with_job<T: Send + 'static>(
+    pub(crate) fn with_job<T: Send + 'static>(
         &self,
         py: Python<'_>,
         call: impl FnOnce(&engine::Job) -> Result<T> + Send + 'static,
@@ -528,23 +528,6 @@ impl Job {
         feature: Option<String>,
     ) -> PyResult<KeyRule> {
         self.with_job(py, move |job| job.key_rule(&table, feature.as_deref()).map(KeyRule))
-    }
-
-    fn read_ids<'py>(
-        &self,
-        py: Python<'py>,
-        rule: &KeyRule,
-        paths: Vec<String>,
-        column: Option<String>,
-        integers: Option<String>,
-    ) -> PyResult<Array<'py, i64>> {
-        let (rule, files) = (rule.0.clone(), engine::IdFiles { paths, column });
-        let keys = self.with_job(py, move |job| {
-            let integers = integers.as_deref().map(str::parse).transpose().map_err(usage)?;
-            let mut keys = Vec::new();
-            job.read_ids(&rule, &[], &files, integers, |_, key| keys.push(key)).map(|()| keys)
-        })?;
-        Ok(key_array(py, keys))
     }
 
     fn require_hashed(&self, py: Python<'_>, table: String, ids: KeysIn<'_>) -> PyResult<()> {

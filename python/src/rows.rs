@@ -1,13 +1,14 @@
 //! The IDs and single rows of a table, as seen by `downpour.Table`.
 
 use downpour_engine::batch::PADDING_KEY;
-use downpour_engine::{self as engine, Integers};
+use downpour_engine::{self as engine, IdFiles, Integers};
 use downpour_features::Salt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
 use crate::arrays::{Array, key_array};
+use crate::job::Job;
 
 #[pyclass(frozen, module = "downpour._native")]
 pub(crate) struct KeyRule(pub(crate) engine::KeyRule);
@@ -31,6 +32,23 @@ impl KeyRule {
         let keys =
             ids.iter().map(|id| Ok(self.0.key(id, Some(Integers::Ids))?.unwrap_or(PADDING_KEY)));
         Ok(key_array(py, keys.collect::<Result<_, String>>().map_err(PyValueError::new_err)?))
+    }
+
+    fn read<'py>(
+        &self,
+        py: Python<'py>,
+        job: &Job,
+        paths: Vec<String>,
+        column: Option<String>,
+        integers: Option<&str>,
+    ) -> PyResult<Array<'py, i64>> {
+        let integers = integers.map(str::parse).transpose().map_err(PyValueError::new_err)?;
+        let (rule, files) = (self.0.clone(), IdFiles { paths, column });
+        let keys = job.with_job(py, move |job| {
+            let mut keys = Vec::new();
+            job.read_ids(&rule, &[], &files, integers, |_, key| keys.push(key)).map(|()| keys)
+        })?;
+        Ok(key_array(py, keys))
     }
 }
 

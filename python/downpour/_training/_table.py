@@ -235,7 +235,7 @@ class Table:
             if column is not None:
                 _check.instance("column", column, str)
             rule, paths = self._rule(integers, feature), _check.paths("file", file)
-            keys = self._session.native.read_ids(rule, paths, column, integers)
+            keys = rule.read(self._session.native, paths, column, integers)
         else:
             raise TypeError("pass either ids, or file with an optional column")
         keys = keys[keys != _native.PADDING]

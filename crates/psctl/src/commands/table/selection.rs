@@ -17,8 +17,8 @@ pub(super) struct Selection {
     /// Files with IDs: data files with a column of them, or .txt files with one in each line
     #[arg(long, value_name = "FILE", num_args = 1..)]
     from: Vec<String>,
-    /// Column with the IDs [default: the one named like the feature's column or the table, or an only
-    /// one named `id` or `ids`]
+    /// Column with the IDs [default: the one named like the feature's column or the table, or an
+    /// only one named `id` or `ids`]
     #[arg(long, value_name = "NAME", requires = "from")]
     column: Option<String>,
     /// Whether integers are IDs of the data, or the table's 64-bit keys. Required for integers,
