@@ -29,6 +29,7 @@ from downpour.errors import (
     EvictedError,
     NonFiniteError,
     RolledBackError,
+    UsageError,
 )
 from downpour.nn._stamp import Checkpoint, Stamp
 
@@ -336,13 +337,13 @@ class Session:
         write(table, keys, rows)
 
     def delete_rows(self, table: str, keys: Keys) -> int:
+        if self.is_copy:
+            raise UsageError(
+                f"job {self.name!r} is a temporary copy of a checkpoint, which would keep the "
+                "rows; use `psctl checkpoint restore` and `psctl table purge`"
+            )
         self.saves.note_update()
         rows = self.native.delete_rows(table, keys)
-        if self.is_copy:
-            self.native.warn(
-                "the rows have left only this temporary copy of the checkpoint; to erase them, use "
-                "`psctl checkpoint restore` and `psctl table purge`"
-            )
         # Without a loop, nothing else may save the job, and a restore would bring the rows back.
         if self.iteration is None and not self._is_in_group:
             self.native.save_periodic()

@@ -220,6 +220,7 @@ class Table:
         Raises:
             ValueError: As for `read`. Nothing is deleted.
             DataError: The file cannot be read, or has an invalid ID. Nothing is deleted.
+            UsageError: The job was opened from a checkpoint, which would keep the rows.
             ClusterError: The cluster has failed. Some rows may be gone, so repeat the call.
 
         Examples:
