@@ -32,7 +32,8 @@ from wide_twins import KEYS, LENGTH, MODELS, NUMBERS, RANKER, TEXTS, Lookup, Row
 import downpour as dp
 
 pa.set_cpu_count(1)
-Run, BCE = Callable[[], Any], F.binary_cross_entropy_with_logits
+Run = Callable[[], Any]
+BCE = F.binary_cross_entropy_with_logits
 LOG = "log.parquet"
 
 
@@ -57,14 +58,18 @@ class World:
     """The generated log, a local cluster, and the trained models that several cases share."""
 
     def __init__(self, is_large: bool, seed: int, stack: ExitStack) -> None:
-        self.stack, self.random, self.is_large = stack, np.random.default_rng(seed), is_large
+        self.stack = stack
+        self.random = np.random.default_rng(seed)
+        self.is_large = is_large
         self.rows, self.items = rows, items = (500_000, 100_000) if is_large else (30_000, 5_000)
-        self.name, self.trained = map("n{}".format, itertools.count()).__next__, cache(self.train)
+        self.name = map("n{}".format, itertools.count()).__next__
+        self.trained = cache(self.train)
         torch.manual_seed(seed)
         ids = {name: self.ids(3 * 4**i, rows) for i, name in enumerate(TEXTS[1:])}
         ids["user"] = self.random.integers(0, rows // 10, rows)
         numbers = self.random.lognormal(0, 1, (4, rows)).round(3)
-        item, ends = self.ids(items, rows), self.random.integers(1, LENGTH + 1, rows).cumsum()
+        item = self.ids(items, rows)
+        ends = self.random.integers(1, LENGTH + 1, rows).cumsum()
         odds = np.exp(np.sin(item) + np.sin(ids["c1"]) + np.log(numbers[0] + 0.1) - 1)
         click = self.random.random(rows) < odds / (1 + odds)
         numbers[1, self.random.random(rows) < 0.2] = np.nan
@@ -85,7 +90,8 @@ class World:
 
     def train(self, kind: str) -> tuple[dp.Job, Twin]:
         """Trains and exports a model, and gives its weights to a twin."""
-        job, twin = self.cluster.job(kind), Twin(kind, self.frame, self.items)
+        job = self.cluster.job(kind)
+        twin = Twin(kind, self.frame, self.items)
         job.fit(model := MODELS[kind](), LOG, progress=False)
         job.export(kind)
         dense = dict([*model.named_parameters(), *model.named_buffers()])
@@ -122,7 +128,8 @@ def start(world: World, kind: str) -> Pair:
 def train(model: nn.Module, batches: Any, loss_of: Any, optimizer: Any = None) -> float:
     """Returns the mean loss. Without an optimizer, it has the defaults of `Job.optimizer`."""
     tables = {own.weight for own in model.modules() if isinstance(own, Lookup | nn.Embedding)}
-    dense, losses = [own for own in model.parameters() if own not in tables], []
+    dense = [own for own in model.parameters() if own not in tables]
+    losses = []
     optimizers = [optimizer or torch.optim.Adagrad([*tables], 0.05)]
     optimizers += [torch.optim.Adam(dense, fused=True)] if dense and not optimizer else []
     for batch in batches:
@@ -145,7 +152,8 @@ def fit(world: World, kind: str, size: int) -> Pair:
 
     def peer() -> float:
         twin = Twin(kind, frame := pl.read_parquet("fit.parquet"), world.items)
-        model, batches = twin.model, twin.encode(frame).batches(size, shuffle=True)
+        model = twin.model
+        batches = twin.encode(frame).batches(size, shuffle=True)
         loss = getattr(model, "training_loss", lambda b: BCE(model(b), b["y"]) * b["y"][0].numel())
         return train(model, batches, loss)
 
@@ -162,7 +170,8 @@ def loop(world: World, kind: str) -> Pair:
         model = nn.ModuleList(nn.Embedding(world.items + 1, 24, sparse=True) for _ in range(8))
         model.append(nn.Sequential(nn.Linear(8 * 24, 64), nn.ReLU(), nn.Linear(64, 1)))
         job = world.cluster.job("case", fresh=True) if is_ours else None
-        optimizer, batches = job and job.optimizer(dp.convert(model)), DataLoader(data, None)
+        optimizer = job and job.optimizer(dp.convert(model))
+        batches = DataLoader(data, None)
         if job and kind == "prefetch":
             batches = job.prefetch(batches, lambda ids: dict(zip("01234567", ids.T, strict=True)))
 
@@ -200,7 +209,8 @@ def prepare(world: World, task: Any) -> Pair:
     def peer() -> str:
         log = pl.read_parquet(LOG, columns=["user", "item", "time"]).drop_nulls()
         log = log.sort("user", "time").unique(["user", "item"], keep="first", maintain_order=True)
-        place, total = pl.int_range(pl.len()).over("user"), pl.len().over("user")
+        place = pl.int_range(pl.len()).over("user")
+        total = pl.len().over("user")
         log = log.with_columns(at=place, part=(place - total + 3).clip(0) * (total >= 3))
         (items := log["item"].value_counts(sort=True)).write_parquet("items.parquet")
         if task == "pairs":
@@ -221,11 +231,13 @@ def prepare(world: World, task: Any) -> Pair:
 
 
 def score(world: World, kind: str) -> Pair:
-    (job, twin), model = world.trained("DeepFM"), dp.load("DeepFM")
+    (job, twin) = world.trained("DeepFM")
+    model = dp.load("DeepFM")
 
     def peer() -> Any:
         log = pl.read_parquet(LOG, columns=world.flat.columns)
-        y, p = log["click"], twin.score(log)
+        y = log["click"]
+        p = twin.score(log)
         if kind == "psctl":
             log.select("user", "item", click=p).write_csv("peer.csv")
             return p
@@ -247,17 +259,21 @@ def score(world: World, kind: str) -> Pair:
 
 def retrieve(world: World, kind: str) -> Pair:
     """Finds the 10 best items that a user has not seen, for up to 4,000 users."""
-    (job, twin), pairs = world.trained("TwoTower"), world.frame.select("user", "item")
-    test, items = pairs.unique("user", maintain_order=True)[:4000], np.arange(1, world.items + 1)
+    (job, twin) = world.trained("TwoTower")
+    pairs = world.frame.select("user", "item")
+    test = pairs.unique("user", maintain_order=True)[:4000]
+    items = np.arange(1, world.items + 1)
     test.write_parquet("users.pq")
     pairs.join(test, ["user", "item"], "anti").write_parquet("seen.pq")
     pl.DataFrame({"item": items}).write_parquet("items.pq")
 
     def peer() -> Any:
         seen = test[["user"]].with_row_index().join(pl.read_parquet("seen.pq"), "user")
-        vectors, found = F.normalize(twin.weight[items]).T, []
+        vectors = F.normalize(twin.weight[items]).T
+        found = []
         for part, users in enumerate(twin.weight[twin.encode(test)["user"]].split(128)):
-            scores, own = users @ vectors, seen.filter(pl.col.index // 128 == part)
+            scores = users @ vectors
+            own = seen.filter(pl.col.index // 128 == part)
             scores[own["index"].to_torch().long() % 128, own["item"].to_torch() - 1] = -torch.inf
             found.append(scores.topk(10).indices + 1)
         return torch.cat(found).numpy()
@@ -278,10 +294,12 @@ def retrieve(world: World, kind: str) -> Pair:
 def table(world: World, kind: str) -> Pair:
     """Moves a table with 64-bit IDs. The peer has arrays, and a hash index from pandas."""
     keys = world.random.integers(2**32, 2**63, 2 * world.rows)
-    rows, job = world.random.random((len(keys), 32), "f"), world.cluster.job("case", fresh=True)
+    rows = world.random.random((len(keys), 32), "f")
+    job = world.cluster.job("case", fresh=True)
     job.optimizer(dp.nn.Embedding("t", 32))
     (own := job.table("t")).write(keys, rows)
-    index, wanted = pd.Index(keys), world.random.permutation(keys)
+    index = pd.Index(keys)
+    wanted = world.random.permutation(keys)
     save_file(state := {"keys": keys, "rows": rows, "sums": np.ones_like(rows)}, "state")
     pl.DataFrame({"id": keys, "v": rows}).write_parquet("t.pq", compression="snappy")
     words = f"table import case t --from t.pq --keys --coordinators {world.cluster.address}"
@@ -310,10 +328,13 @@ def table(world: World, kind: str) -> Pair:
 
 def serve(world: World, protocol: str, size: int) -> Pair:
     """Counts only the server. The peer is a floor: ONNX Runtime on rows that are looked up."""
-    (_, twin), frame = world.trained("DeepFM"), world.flat[: int(500 / size**0.5) * size]
-    parts, options = [*frame.drop("click").iter_slices(size)], onnxruntime.SessionOptions()
+    (_, twin) = world.trained("DeepFM")
+    frame = world.flat[: int(500 / size**0.5) * size]
+    parts = [*frame.drop("click").iter_slices(size)]
+    options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
-    session, feeds = onnxruntime.InferenceSession("DeepFM/dense.onnx", options), []
+    session = onnxruntime.InferenceSession("DeepFM/dense.onnx", options)
+    feeds = []
     for rows in twin.encode(frame).batches(size):
         tensors = twin.model.tables(rows).values(), rows["x"], rows["missing"]
         feeds.append(

@@ -12,8 +12,10 @@ from torch import Tensor, nn
 
 import downpour as dp
 
-TEXTS, NUMBERS = ["user", *(f"c{i}" for i in range(8))], [f"n{i}" for i in range(4)]
-KEYS, LENGTH = [*TEXTS, "item"], 20
+TEXTS = ["user", *(f"c{i}" for i in range(8))]
+NUMBERS = [f"n{i}" for i in range(4)]
+KEYS = [*TEXTS, "item"]
+LENGTH = 20
 RANKER = {"dim": 24, "key": [{"columns": KEYS}], "number": [{"columns": NUMBERS}], "user": "user"}
 RANKER["label"] = [{"column": "click"}]
 SEEN = {"column": "seen", "table": "item", "pool": "padded", "max_len": LENGTH, "keep": "last"}
@@ -31,9 +33,12 @@ MODELS: dict[str, Callable[[], Any]] = {
 class Rows(dict[str, Tensor]):
     """A batch for a twin. It has indices from 1 on, and the attributes that the models read."""
 
-    sparse, missing_numbers = property(lambda self: self), property(lambda self: self["missing"])
-    numbers, labels = property(lambda self: self["x"]), property(lambda self: self["y"])
-    loss_weights, weights_or_none = None, staticmethod(lambda: None)
+    sparse = property(lambda self: self)
+    missing_numbers = property(lambda self: self["missing"])
+    numbers = property(lambda self: self["x"])
+    labels = property(lambda self: self["y"])
+    loss_weights = None
+    weights_or_none = staticmethod(lambda: None)
 
     def __len__(self) -> int:
         return self["x"].shape[0]
@@ -56,8 +61,10 @@ class Lookup(nn.Module):
 
     def __init__(self, weight: nn.Parameter, names: list[str]) -> None:
         super().__init__()
-        self.weight, self.names = weight, names
-        self.output_names, self.output_dims = names, [weight.shape[1]] * len(names)
+        self.weight = weight
+        self.names = names
+        self.output_names = names
+        self.output_dims = [weight.shape[1]] * len(names)
 
     def forward(self, ids: Any) -> Any:
         if not self.names:
@@ -85,7 +92,8 @@ class Twin:
                 module.observes_batches = False
             elif isinstance(module, dp.nn.ItemSet):
                 counts = frame["item"].to_torch().bincount(minlength=items + 1).clamp(min=1)
-                module.observe, module.shares = lambda rows: None, (counts / len(frame)).take
+                module.observe = lambda rows: None
+                module.shares = (counts / len(frame)).take
                 module.size = lambda: items
                 module.sample = lambda n: (self.ids(torch.randint(1, items, [n])), n / items)
 

@@ -83,7 +83,8 @@ def without_network(monkeypatch):
 @pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.full)])
 def test_users_leave_a_job_that_trains_and_is_served(tmp_path, monkeypatch, count):
     gone, rest = ([f"{kind}-{number}" for number in range(count)] for kind in ("gone", "stays"))
-    location, requests = tmp_path / "checkpoints", tmp_path / "requests.txt"
+    location = tmp_path / "checkpoints"
+    requests = tmp_path / "requests.txt"
     requests.write_text("\n".join(gone))
     pd.DataFrame({"user": rest * 8}).to_parquet(
         tmp_path / "later.parquet", row_group_size=count // 2
@@ -112,7 +113,8 @@ def test_users_leave_a_job_that_trains_and_is_served(tmp_path, monkeypatch, coun
         # PyTorch cannot convert the network in two threads at once.
         monkeypatch.setattr("downpour._export._stored._convert_and_store", lambda model: None)
         second = Visits(cluster.job(location, worker=1, shards=3, checkpoint_every="20steps"))
-        has_begun, has_deleted = threading.Event(), threading.Event()
+        has_begun = threading.Event()
+        has_deleted = threading.Event()
 
         def work(model):
             def pace(number):

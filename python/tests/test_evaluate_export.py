@@ -48,7 +48,8 @@ def make_frame(seed, rows=1000, users=60):
     return frame
 
 
-TRAIN, TEST = make_frame(0, users=50), make_frame(1)
+TRAIN = make_frame(0, users=50)
+TEST = make_frame(1)
 
 
 class Sum(torch.nn.Module):
@@ -58,7 +59,8 @@ class Sum(torch.nn.Module):
         self.tables = downpour.nn.EmbeddingBagCollection.from_schema(self.schema)
         width = 4 * len(self.schema.features) + 2 * len(self.schema.numbers)
         self.linear = torch.nn.Linear(width, sum(self.schema.output_widths))
-        self.scale, self.last = scale, last
+        self.scale = scale
+        self.last = last
 
     def forward(self, batch):
         inputs = [self.tables(batch.sparse).values()]
@@ -163,7 +165,8 @@ def test_each_kind_of_output_has_the_report_of_its_job(
     job, tmp_path, settings, build, fitting, options
 ):
     model = fit(job, Sum(CLICK | settings, **build), tmp_path / "model", **fitting)
-    report, expected = model.evaluate(TEST, **options), job.evaluate(TEST, **options)
+    report = model.evaluate(TEST, **options)
+    expected = job.evaluate(TEST, **options)
     assert report["logloss"] is None or report["logloss"] == pytest.approx(
         expected["logloss"], rel=1e-6
     )
@@ -184,7 +187,8 @@ def test_lists_count_with_their_weights(job):
         frame[name].to_numpy().reshape(-1, 5) for name in ("click", "score", "weight")
     )
     counts = grades.any(1)
-    arguments, weighted = (grades[counts], scores[counts]), {"sample_weight": weights[counts, 0]}
+    arguments = (grades[counts], scores[counts])
+    weighted = {"sample_weight": weights[counts, 0]}
     assert report["ndcg@3"] == pytest.approx(metrics.ndcg_score(*arguments, k=3, **weighted))
     assert report["ndcg@3"] != pytest.approx(metrics.ndcg_score(*arguments, k=3), abs=1e-4)
     expected = metrics.label_ranking_average_precision_score(*arguments, **weighted)

@@ -201,7 +201,8 @@ def test_scores_do_not_depend_on_how_rows_are_cut(din, tmp_path):
 
 
 def test_short_requests_go_on_during_long_ones(din, tmp_path):
-    route, history = "/v2/models/din/infer", np.arange(200)[None] % 9
+    route = "/v2/models/din/infer"
+    history = np.arange(200)[None] % 9
     short, long = (request(user=[3], item=np.arange(n) % 11, history=history) for n in (1, 6000))
     with serve(tmp_path / "log", "--model", din) as addresses, ExitStack() as stack:
         # Each of the server's two threads gets one.

@@ -60,7 +60,8 @@ def test_ties_put_the_lower_grade_first():
 def test_ranking_metrics_match_ranx():
     """The values are those of `ranx.evaluate` 0.3.21 for the same labels and scores."""
     cells = np.arange(600).reshape(30, 20)
-    scores, labels = np.sin(cells), (cells * 7 % 11 < 3) * (1 + cells % 3)
+    scores = np.sin(cells)
+    labels = (cells * 7 % 11 < 3) * (1 + cells % 3)
     for metric, expected in (
         (metrics.mrr, 0.6305555556),
         (metrics.mean_average_precision, 0.1585185185),

@@ -16,7 +16,8 @@ from downpour.models import TwoTower
 RAW = {"dim": 2, "key": [{"column": "key", "table": "t", "raw": True}]}
 HASHED = {"dim": 2, "key": [{"column": "key", "table": "t"}]}
 LARGE = 3_609_194_402_293_569_455
-GONE, REST = list(KEYS[:3]), list(KEYS[3:])
+GONE = list(KEYS[:3])
+REST = list(KEYS[3:])
 
 
 def train(job, ids, schema=HASHED):

@@ -18,7 +18,8 @@ class Stopper(Callback):
     """Stops at the `count`th event of a kind."""
 
     def __init__(self, kind, count=1):
-        self.kind, self.left = kind, count
+        self.kind = kind
+        self.left = count
         self.validations = []
 
     def on_metrics(self, event):

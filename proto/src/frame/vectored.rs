@@ -594,7 +594,8 @@ mod tests {
             let part = v1::PushPart { shard, epoch: clock, sequence: job, updates: updates.collect(), rollback_epoch: job, read: Some(v1::Read { lsn: clock, clock: job }) };
             let parts = vec![part, v1::PushPart::default()];
             assert_same_encoding(&v1::PushRequest {
-                request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(), began: job,
+                request, job, session, incarnation, view_version, clock, parts, traceparent: traceparent.clone(),
+                began: job,
                 steps: vec![v1::TaskStep { run: job, task: clock, rows: 3, floor: 1 }; 2],
                 trained: Some(v1::StepProgress { added: None, round: clock }),
             })?;

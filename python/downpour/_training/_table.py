@@ -235,7 +235,8 @@ class Table:
         elif ids is None and file is not None:
             if column is not None:
                 _check.instance("column", column, str)
-            rule, paths = self._rule(integers, feature), _check.paths("file", file)
+            rule = self._rule(integers, feature)
+            paths = _check.paths("file", file)
             keys = rule.read(self._session.native, paths, column, integers)
         else:
             raise TypeError("pass either ids, or file with an optional column")

@@ -408,7 +408,8 @@ def _best_by(scores: Floats, queries: _Queries, k: int) -> Indices:
     rows = np.arange(count).repeat(lengths)
     items = order[np.arange(len(rows)) - rows.searchsorted(rows)]
     is_kept = ~queries.excluded.contains(rows, items)
-    rows, items = rows[is_kept], items[is_kept]
+    rows = rows[is_kept]
+    items = items[is_kept]
     places = np.arange(len(rows)) - rows.searchsorted(rows)
     best = np.full((count, k), -1)
     best[rows[places < k], places[places < k]] = items[places < k]
