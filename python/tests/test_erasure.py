@@ -241,6 +241,16 @@ def test_deletion_outlasts_a_crash_and_a_warm_start(tmp_path):
 
 
 @pytest.mark.usefixtures("without_network")
+def test_copy_of_a_checkpoint_refuses_a_deletion(cluster, job, tmp_path):
+    Visits(job).learn({"user": ["ada"]})
+    job.save(tmp_path)
+    with cluster.open(job.name, checkpoint=tmp_path) as copy:
+        with pytest.raises(downpour.UsageError, match="temporary copy.*psctl table purge"):
+            copy.table("user").delete(["ada"])
+        assert stored(copy, "user") == keys_of(["ada"]).tolist()
+
+
+@pytest.mark.usefixtures("without_network")
 @pytest.mark.parametrize("epoch", [0, 2])
 def test_best_model_does_not_bring_a_row_back(tmp_path, epoch):
     with Cluster(tmp_path) as cluster:

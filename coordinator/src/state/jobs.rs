@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use downpour_checkpoint::manifest::LAST_IMPORT_PROPERTY;
 use downpour_core::cluster::checkpoint::BarrierState;
 use downpour_core::cluster::view::JobView;
 use downpour_core::hash::mix64;
@@ -239,6 +240,11 @@ impl State {
         }
         self.check_size_limit(property_bytes(&change.key, &change.value))?;
         if change.value != now {
+            if change.key == LAST_IMPORT_PROPERTY
+                && let Some(task_queue) = self.cluster.task_queues.get_mut(&id)
+            {
+                Arc::make_mut(task_queue).note_row_change();
+            }
             let properties = &mut self.job_mut(id).properties;
             if change.value.is_empty() {
                 properties.remove(&change.key);

@@ -47,6 +47,9 @@ pub const WITHDRAWN: &str = "withdrawn";
 /// than the servers. No checkpoint has it.
 pub const DENSE_HOLDER_PROPERTY: &str = "dense-holder";
 
+/// The key of the job property that changes with every import and deletion of rows.
+pub const LAST_IMPORT_PROPERTY: &str = "last-import";
+
 /// Returns the value of [`BEST_PROPERTY`] for a validation phase of the training data `data`.
 #[must_use]
 pub fn validation_id(data: &str, phase: u64) -> String {

@@ -17,7 +17,8 @@ use std::str::FromStr;
 
 pub use downpour_checkpoint::manifest::WITHDRAWN;
 use downpour_checkpoint::manifest::{
-    BEST_PROPERTY, DENSE_HOLDER_PROPERTY, DESCRIPTION_PROPERTY, GRAPH_PROPERTY, Manifest,
+    BEST_PROPERTY, DENSE_HOLDER_PROPERTY, DESCRIPTION_PROPERTY, GRAPH_PROPERTY,
+    LAST_IMPORT_PROPERTY, Manifest,
 };
 use downpour_checkpoint::migration::{self, Document, version_1};
 use downpour_checkpoint::repository::Repository;
@@ -128,7 +129,7 @@ pub static LIST_LENGTH: Property<f64> = Property::plain("list-length");
 /// work, the runs in which workers have stepped a scheduler, and those that other data displaced.
 pub static LOOP_RECORDS: Property<BTreeMap<String, String>> = Property::json("loop-records");
 /// The time of the last import or deletion of rows, in microseconds since the Unix epoch.
-pub static LAST_IMPORT: Property<u64> = Property::plain("last-import");
+pub static LAST_IMPORT: Property<u64> = Property::plain(LAST_IMPORT_PROPERTY);
 
 /// A property whose text stands for a `T`.
 pub struct Property<T> {

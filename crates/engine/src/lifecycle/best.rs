@@ -7,7 +7,7 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use downpour_checkpoint::manifest::validation_id;
 use downpour_client::CheckpointOrigin;
@@ -25,11 +25,6 @@ use crate::{Error, Result};
 /// The interval of the schedule for the default location. It is never due, but its retention
 /// deletes the earlier best checkpoints.
 pub(super) const NEVER_EPOCHS: u64 = u64::MAX;
-
-/// How long a change of rows waits for the result of a validation, and how often it looks. The
-/// validator needs only a few requests between its look for changes and its result.
-const RESULT_TIMEOUT: Duration = Duration::from_secs(2);
-const RESULT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Cluster {
     /// Creates the directory in which a job without checkpoints keeps its best model, and returns
@@ -173,24 +168,14 @@ impl BestModel {
     }
 }
 
-/// Makes the next validation forget the best model, which lacks a `change`, such as an import.
+/// Makes the job forget the best model, which lacks a `change`, such as an import.
 pub(crate) fn record_row_change(connection: &Connection, change: &str) -> Result<()> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     connection.properties().despite_stop().set(LAST_IMPORT, Some(&(now.as_micros() as u64)))?;
     let name = connection.job_name();
-    let fetch =
-        || connection.cluster().block_on(status::fetch(connection.cluster().coordinators(), &name));
-    let mut status = fetch()??;
-    // A validator that has just missed the change may be about to choose the best model. The wait
-    // is bounded, because the validator may also be waiting for this call.
-    let (deciding, started) = (deciding_phase(status.as_ref()), Instant::now());
-    while deciding.is_some()
-        && deciding_phase(status.as_ref()) == deciding
-        && started.elapsed() < RESULT_TIMEOUT
-    {
-        std::thread::sleep(RESULT_POLL_INTERVAL);
-        status = fetch()??;
-    }
+    let status = status::fetch(connection.cluster().coordinators(), &name);
+    // The coordinators let no later result choose the best model, but an earlier one may have.
+    let status = connection.cluster().block_on(status)??;
     if status.as_ref().is_some_and(is_due) {
         return Err(Error::usage(format!(
             "training has ended and the job is returning to its best model, which undoes the \
@@ -198,12 +183,6 @@ pub(crate) fn record_row_change(connection: &Connection, change: &str) -> Result
         )));
     }
     Ok(())
-}
-
-/// Returns the phase of a hold that waits only for its validator, if the job has a best model.
-fn deciding_phase(status: Option<&v1::JobStatus>) -> Option<u64> {
-    let hold = status?.task_queue.as_ref()?.validation.as_ref()?;
-    (hold.is_held() && hold.awaited.is_empty() && hold.best.is_some()).then_some(hold.phase)
 }
 
 /// Returns true if training has ended with a worse model, and the job has yet to be replaced.

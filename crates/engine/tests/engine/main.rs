@@ -1,5 +1,6 @@
 //! Tests of the engine on real clusters, without LibTorch.
 
+mod best_model;
 mod clocks;
 mod consistency;
 mod elastic;

@@ -126,6 +126,15 @@ impl TaskQueue {
         queue
     }
 
+    /// Takes note of an import or a deletion of rows, which a return to the best model would undo.
+    ///
+    /// A validator looks for such changes before it decides, so only the current one can miss it.
+    pub fn note_row_change(&mut self) {
+        if self.validation.validator.is_some() {
+            self.validation.best = None;
+        }
+    }
+
     /// Starts a hold if a worker validates after the epoch that has just ended.
     pub(super) fn hold_after_epoch(&mut self) {
         let is_due = |schedule: ValidationSchedule| {
@@ -334,6 +343,18 @@ mod tests {
         send(&mut restored, 3, |_| ());
         assert!(restored.is_finished() && !restored.validation.restore_due);
         assert!(restored.leases(SessionId(3)).is_none_or(|leases| leases.started.is_empty()));
+    }
+
+    #[test]
+    fn late_result_does_not_undo_a_change_of_rows() {
+        let mut queue = started(9);
+        finish_epoch(&mut queue);
+        send(&mut queue, 2, result(true, false));
+        send(&mut queue, 1, |_| ());
+        finish_epoch(&mut queue);
+        queue.note_row_change();
+        send(&mut queue, 2, result(false, true));
+        assert!(queue.is_finished() && !queue.validation.restore_due);
     }
 
     #[test]
