@@ -24,6 +24,8 @@ _numbers = itertools.count()
 
 #: The files that take long for the number of their tests.
 _SLOW_FILES = {
+    "test_attachments.py",
+    "test_dependent_lookups.py",
     "test_devices.py",
     "test_differential.py",
     "test_examples.py",
@@ -31,17 +33,21 @@ _SLOW_FILES = {
     "test_export_isolation.py",
     "test_export_models.py",
     "test_guides.py",
+    "test_item_set.py",
     "test_large_networks.py",
     "test_launchers.py",
     "test_models.py",
     "test_monitoring.py",
     "test_online.py",
+    "test_ownership.py",
     "test_process_groups.py",
     "test_readme.py",
     "test_recommend.py",
+    "test_reshard.py",
     "test_run.py",
     "test_serve.py",
     "test_signature.py",
+    "test_stateful.py",
     "test_streams.py",
     "test_upgrade.py",
 }
@@ -63,6 +69,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_collection_finish() -> None:
     # Otherwise each full garbage collection walks the objects of the imported libraries.
     gc.freeze()
+    # A conversion to ONNX makes millions of objects, and imports further libraries.
+    gc.set_threshold(50_000)
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,9 @@ use std::process::{Command, Output, Stdio};
 use crate::{Result, libtorch};
 
 /// Commands that share build output must all set this variable, or cargo rebuilds the workspace.
-pub(crate) const CLIPPY_WRAPPER: (&str, &str) = ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
+pub(crate) const CLIPPY_WRAPPER: (&str, &str) = ("RUSTC_WORKSPACE_WRAPPER", "xtask/src/clippy.sh");
+/// Builds programs that are as fast as those of [`CLIPPY_WRAPPER`], without clippy.
+pub(crate) const INLINE_WRAPPER: (&str, &str) = (CLIPPY_WRAPPER.0, "xtask/src/inline.sh");
 
 /// Returns a `cargo` command that runs in the repository root.
 pub(crate) fn cargo(root: &Path) -> Command {
@@ -23,7 +25,7 @@ pub(crate) fn linting_cargo(root: &Path) -> Command {
 }
 
 pub(crate) fn has_clippy(root: &Path) -> bool {
-    output(command(root, CLIPPY_WRAPPER.1).arg("--version")).is_ok_and(|run| run.status.success())
+    output(command(root, "clippy-driver").arg("--version")).is_ok_and(|run| run.status.success())
 }
 
 /// Runs a `cargo build` command again and fails on any warning. Cargo replays cached warnings when

@@ -230,11 +230,13 @@ fn test(run: &mut Run) -> Result<()> {
     let root = run.root;
     let mut build = build(root, &["--all-targets"])?;
     let mut list = tool(root, "nextest")?;
-    match run.tier {
-        Tier::Default => _ = list.envs([process::CLIPPY_WRAPPER]),
+    let wrapper = match run.tier {
+        Tier::Default => process::CLIPPY_WRAPPER,
         // Clippy's driver omits the compiler's run-time checks for misaligned pointers.
-        Tier::Full => process::run(build.env_remove(process::CLIPPY_WRAPPER.0))?,
-    }
+        Tier::Full => process::INLINE_WRAPPER,
+    };
+    process::run(build.envs([wrapper]))?;
+    list.envs([wrapper]);
     // With this list, nextest needs no cargo, whose lock the simulator's build will hold.
     list.args(["list", "--locked", "--workspace", "--cargo-quiet"]);
     list.args(["--list-type=binaries-only", "--message-format=json"]);
