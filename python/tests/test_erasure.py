@@ -245,7 +245,7 @@ def test_copy_of_a_checkpoint_refuses_a_deletion(cluster, job, tmp_path):
     Visits(job).learn({"user": ["ada"]})
     job.save(tmp_path)
     with cluster.open(job.name, checkpoint=tmp_path) as copy:
-        with pytest.raises(downpour.UsageError, match="temporary copy.*psctl table purge"):
+        with pytest.raises(downpour.UsageError, match=r"temporary copy.*psctl table purge"):
             copy.table("user").delete(["ada"])
         assert stored(copy, "user") == keys_of(["ada"]).tolist()
 
