@@ -265,8 +265,10 @@ fn scripts(pyproject: &str) -> impl Iterator<Item = (&str, &str, &str)> {
 
 /// Builds the native module and nothing else, and puts it into the package.
 pub(crate) fn build_module(root: &Path) -> Result<()> {
-    let mut cargo =
-        if process::has_clippy(root) { process::linting_cargo(root) } else { process::cargo(root) };
+    let mut cargo = process::linting_cargo(root);
+    if !process::has_clippy(root) {
+        cargo.envs([process::INLINE_WRAPPER]);
+    }
     // `--all-targets` adds the features of the dev-dependencies, which the tests have too.
     process::run(cargo.args(["build", "--locked", "--package=downpour-python", "--all-targets"]))?;
     let library = format!("libdownpour_native{}", env::consts::DLL_SUFFIX);

@@ -444,8 +444,10 @@ impl Lookup {
 /// The rows of one lookup, in jagged layout. The buffers are reused for the next lookup.
 #[derive(Default)]
 struct Scratch<'t> {
-    /// Each row, and where it is read to, in floats.
-    found: Vec<(Row<'t>, usize)>,
+    keys: Vec<u64>,
+    /// For each key, its feature, and where its row is read to, in floats.
+    places: Vec<(usize, usize)>,
+    found: Vec<Row<'t>>,
     offsets: Vec<u32>,
     /// One per key, or empty if all are 1.
     weights: Vec<f32>,
@@ -464,6 +466,8 @@ impl<'t> Scratch<'t> {
         slots: Option<(usize, usize)>,
         counts: &mut [Lookups],
     ) {
+        self.keys.clear();
+        self.places.clear();
         self.found.clear();
         self.weights.clear();
         self.offsets.clear();
@@ -471,7 +475,6 @@ impl<'t> Scratch<'t> {
         // A feature that several lookups use is counted once.
         lookup.features.iter().for_each(|&feature| counts[feature] = (0, 0));
         let weighted = matches!(lookup.combine, Combine::Pool { weighted: true, .. });
-        let is_fetched = table.needs_fetch();
         for (sample, (batch, row)) in rows.enumerate() {
             for &feature in &lookup.features {
                 let keys = &batch.features[feature];
@@ -481,32 +484,39 @@ impl<'t> Scratch<'t> {
                 let range = range.take(length).enumerate();
                 for (slot, at) in range.filter(|entry| !lookup.is_padding(keys.keys[entry.1])) {
                     if let Some(&weight) = keys.weights.get(at).filter(|_| weighted) {
-                        self.weights.resize(self.found.len(), 1.0);
+                        self.weights.resize(self.keys.len(), 1.0);
                         self.weights.push(weight);
                     }
                     let target = match slots {
                         Some((_, stride)) => sample * stride + (before + slot) * table.dim,
-                        None => self.found.len() * table.dim,
+                        None => self.keys.len() * table.dim,
                     };
-                    let key = keys.keys[at];
-                    let row = match is_fetched {
-                        true => fetched.get(lookup.table, key, table.dim).expect("a fetched key"),
-                        false => table.find(key),
-                    };
-                    counts[feature].0 += 1;
-                    counts[feature].1 += u64::from(matches!(row, Row::Unseen(_)));
-                    self.found.push((row, target));
+                    self.keys.push(keys.keys[at]);
+                    self.places.push((feature, target));
                 }
             }
-            self.offsets.push(self.found.len() as u32);
+            self.offsets.push(self.keys.len() as u32);
+        }
+        let mut add = |at: usize, row: Row<'t>| {
+            let (keys, unseen) = &mut counts[self.places[at].0];
+            *keys += 1;
+            *unseen += u64::from(matches!(row, Row::Unseen(_)));
+            self.found.push(row);
+        };
+        if table.needs_fetch() {
+            for (at, &key) in self.keys.iter().enumerate() {
+                add(at, fetched.get(lookup.table, key, table.dim).expect("a fetched key"));
+            }
+        } else {
+            table.find_all(&self.keys, add);
         }
         if !self.weights.is_empty() {
-            self.weights.resize(self.found.len(), 1.0);
+            self.weights.resize(self.keys.len(), 1.0);
         }
     }
 
     fn read(&mut self, table: &Table, out: &mut [f32]) {
-        for &(row, target) in &self.found {
+        for (&row, &(_, target)) in self.found.iter().zip(&self.places) {
             table.read(row, &mut self.samples, &mut out[target..][..table.dim]);
         }
     }

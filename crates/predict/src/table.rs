@@ -2,6 +2,7 @@
 
 mod cache;
 mod read;
+mod search;
 mod spilled;
 mod update;
 
@@ -20,6 +21,7 @@ pub(crate) use self::cache::Budget;
 use self::cache::Cache;
 pub use self::cache::set_row_memory;
 pub(crate) use self::read::read;
+use self::search::{Search, approach, position};
 use self::spilled::Spilled;
 pub(crate) use self::update::Update;
 use crate::{Error, Result, RowType, Unseen};
@@ -27,6 +29,9 @@ use crate::{Error, Result, RowType, Unseen};
 /// Tables of up to this many rows get a hash index, which is several times faster than a search.
 /// Building one for a larger table would delay loading.
 const INDEXED_ROWS_MAX: usize = 1 << 14;
+
+/// The number of keys that are searched together.
+const SEARCHES: usize = 16;
 
 pub(crate) fn too_large(table: &str) -> Error {
     Error::model(format!("table {table:?}"), "has values too large for fp16; use f32 or int8 rows")
@@ -213,13 +218,18 @@ impl Table {
         self.parts.get(part.0 as usize)
     }
 
+    /// `search` looks for the key among those of a file.
     #[inline]
-    fn find_stored(&self, key: u64) -> Option<(&TableFile, usize)> {
+    fn find_stored(
+        &self,
+        key: u64,
+        search: impl FnOnce(&[u64]) -> std::result::Result<usize, usize>,
+    ) -> Option<(&TableFile, usize)> {
         if let Some(index) = &self.index {
             return Some((&self.parts[0], *index.get(&key)? as usize));
         }
         let file = self.file_of(key)?;
-        let found = position(file.keys(), key);
+        let found = search(file.keys());
         file.verify(found);
         Some((file, found.ok()?))
     }
@@ -231,6 +241,33 @@ impl Table {
     /// Panics if another process holds the key, which must not pass for an unseen one.
     #[inline]
     pub(crate) fn find(&self, key: u64) -> Row<'_> {
+        self.find_by(key, |keys| position(keys, key))
+    }
+
+    /// Calls `found` with the position of each of `keys` and its row, as [`Table::find`] gives it.
+    #[inline]
+    pub(crate) fn find_all<'t>(&'t self, keys: &[u64], mut found: impl FnMut(usize, Row<'t>)) {
+        if self.index.is_some() || keys.len() == 1 {
+            return keys.iter().enumerate().for_each(|(at, &key)| found(at, self.find(key)));
+        }
+        let mut searches = [Search::default(); SEARCHES];
+        for (block, keys) in keys.chunks(SEARCHES).enumerate() {
+            for (search, &key) in searches.iter_mut().zip(keys) {
+                *search = Search::new(self.file_of(key).map_or(&[], TableFile::keys), key);
+            }
+            approach(&mut searches[..keys.len()]);
+            for (at, (search, &key)) in searches.iter().zip(keys).enumerate() {
+                found(block * SEARCHES + at, self.find_by(key, |_| search.finish()));
+            }
+        }
+    }
+
+    #[inline]
+    fn find_by(
+        &self,
+        key: u64,
+        search: impl FnOnce(&[u64]) -> std::result::Result<usize, usize>,
+    ) -> Row<'_> {
         assert!(self.holds(key), "another server holds key {key} of table {:?}", self.name);
         if let Some(row) = self.find_changed(key) {
             return row;
@@ -238,7 +275,7 @@ impl Table {
         if let Some(row) = self.spilled.iter().rev().find_map(|spilled| spilled.find(key)) {
             return row;
         }
-        let Some((file, index)) = self.find_stored(key) else { return Row::Unseen(key) };
+        let Some((file, index)) = self.find_stored(key, search) else { return Row::Unseen(key) };
         let bytes = file.bytes(index).as_ptr_range();
         prefetch(bytes.start);
         prefetch(bytes.end.wrapping_sub(1));
@@ -324,64 +361,5 @@ impl Table {
         self.changes.clear();
         self.cache = self.cache.as_ref().map(Cache::renewed);
         Ok(())
-    }
-}
-
-/// Improves a `guess` of the position of `key` in ascending `keys`, which must not be empty.
-#[inline]
-fn interpolate(keys: &[u64], key: u64, guess: usize) -> usize {
-    let end = keys.len() - 1;
-    let density = end as f64 / (keys[end].wrapping_sub(keys[0]) as f64).max(1.0);
-    let step = (key.abs_diff(keys[guess]) as f64 * density) as usize;
-    match key > keys[guess] {
-        true => guess.saturating_add(step).min(end),
-        false => guess.saturating_sub(step),
-    }
-}
-
-/// Finds `key` in ascending `keys`, with the result of a binary search.
-///
-/// Hashed keys are uniform, so interpolation lands within a few entries, and touches far fewer
-/// pages than a binary search. The window around the guess doubles until it holds the key, which
-/// bounds the cost for raw keys at twice that of a binary search.
-fn position(keys: &[u64], key: u64) -> std::result::Result<usize, usize> {
-    let Some(end) = keys.len().checked_sub(1) else { return Err(0) };
-    let mut guess = 0;
-    for _ in 0..if end < 16 { 0 } else { 3 } {
-        guess = interpolate(keys, key, guess);
-    }
-    let mut low = guess;
-    let mut high = guess;
-    let mut width = 4;
-    while (low > 0 && keys[low] > key) || (high < end && keys[high] < key) {
-        (low, high) = match keys[low] > key && low > 0 {
-            true => (low.saturating_sub(width), low),
-            false => (high, (high + width).min(end)),
-        };
-        width *= 2;
-    }
-    keys[low..=high].binary_search(&key).map(|index| low + index).map_err(|index| low + index)
-}
-
-#[cfg(test)]
-mod tests {
-    use downpour_core::hash::mix64;
-
-    use super::*;
-
-    #[test]
-    fn search_agrees_with_binary_search() {
-        let shapes: [fn(u64) -> u64; 4] =
-            [mix64, |i| 3 * i + 5, |i| i.pow(5), |i| if i % 2 == 0 { i } else { u64::MAX - i }];
-        for (shape, count) in
-            shapes.iter().flat_map(|shape| [0, 1, 2, 17, 3000].map(|n| (shape, n)))
-        {
-            let mut keys = Vec::from_iter((0..count).map(shape));
-            keys.sort_unstable();
-            let near = keys.iter().flat_map(|&key| [key.wrapping_sub(1), key, key.wrapping_add(1)]);
-            for key in near.chain([0, u64::MAX]) {
-                assert_eq!(position(&keys, key), keys.binary_search(&key), "{key} of {count}");
-            }
-        }
     }
 }

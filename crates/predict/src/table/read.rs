@@ -10,7 +10,8 @@ use downpour_model::export::TableFile;
 use downpour_platform::will_need;
 use tokio::runtime::Handle;
 
-use super::{Row, Table, interpolate, position};
+use super::search::{Search, position};
+use super::{Row, Table};
 use crate::{Result, TableKeys, TableRows, blocking};
 
 /// The number of keys whose pages are read together. More could evict each other before their use.
@@ -90,11 +91,12 @@ fn read_from_memory(tables: &[Table], wanted: &[TableKeys]) -> (Vec<Answer>, Vec
         let dim = table.dim;
         let values = vec![0.0; keys.len() * dim];
         let mut answer = Answer { dim, found: vec![false; keys.len()], values };
+        let Some(cache) = &table.cache else {
+            table.find_all(keys, |index, row| answer.set(index, row));
+            answers.push(answer);
+            continue;
+        };
         for (index, &key) in keys.iter().enumerate() {
-            let Some(cache) = &table.cache else {
-                answer.set(index, table.find(key));
-                continue;
-            };
             if let Some(row) = table.find_changed(key) {
                 answer.set(index, row);
             } else if let Some(is_found) = cache.get(key, answer.row(index)) {
@@ -110,26 +112,28 @@ fn read_from_memory(tables: &[Table], wanted: &[TableKeys]) -> (Vec<Answer>, Vec
 
 /// Brings the pages with the keys of `misses` into memory.
 fn load_keys(tables: &[Table], misses: &[Miss]) {
-    let mut searches: Vec<(&[u64], u64, usize)> = Vec::new();
+    let mut searches: Vec<(&[u64], u64)> = Vec::new();
     for miss in misses {
         let table = &tables[miss.answer];
         let spilled = table.spilled.iter().map(|spilled| spilled.keys());
         let exported = table.file_of(miss.key).map(TableFile::keys);
         let files = spilled.chain(exported).filter(|keys| !keys.is_empty());
-        searches.extend(files.map(|keys| (keys, miss.key, 0)));
+        searches.extend(files.map(|keys| (keys, miss.key)));
     }
     // Announcing pages that are already there would take a sixth of a request's CPU time.
-    let first_wait = searches.iter().position(|&(keys, key, _)| {
+    let first_wait = searches.iter().position(|&(keys, key)| {
         let start = Instant::now();
         black_box(position(keys, key).is_ok());
         start.elapsed() > RESIDENT_SEARCH_MAX
     });
     let Some(first_wait) = first_wait else { return };
+    let later = searches[first_wait + 1..].iter();
+    let mut later = Vec::from_iter(later.map(|&(keys, key)| (keys, Search::new(keys, key))));
     // The second guess is nearly always on the right page.
     for _ in 0..2 {
-        for (keys, key, guess) in &mut searches[first_wait + 1..] {
-            *guess = interpolate(keys, *key, *guess);
-            let near = guess.saturating_sub(MARGIN)..keys.len().min(*guess + MARGIN);
+        for (keys, search) in &mut later {
+            let guess = search.interpolate();
+            let near = guess.saturating_sub(MARGIN)..keys.len().min(guess + MARGIN);
             will_need(&keys[near]);
         }
     }
