@@ -26,6 +26,7 @@ use tracing::{info, warn};
 use crate::host::cache::DiskDamaged;
 use crate::host::checkpoint::assemble::{OutOfMemory, Wanted, assemble, make_room};
 use crate::host::checkpoint::failures::Severity;
+use crate::host::checkpoint::loads::Source;
 use crate::host::hosted::ShardKey;
 use crate::host::server_state::ServerState;
 use crate::shard::snapshot_loader::Loader;
@@ -56,6 +57,7 @@ pub(crate) fn start(
     let owner = Arc::clone(server);
     let view = Arc::clone(view);
     let span = server.span(WorkKind::Promotion, key, "load shard");
+    let mut source = server.loads.source(key.job, &restore_spec);
     server.spawn("restore", async move {
         let location = owner.loads.for_location(&restore_spec.uri);
         loop {
@@ -68,7 +70,7 @@ pub(crate) fn start(
                 return;
             }
             let started = Instant::now();
-            let loaded = load(&owner, key.shard, &view, &restore_spec, &mut permit).await;
+            let loaded = load(&owner, key.shard, &view, (&restore_spec, &source), &mut permit).await;
             drop((location_permit, permit));
             match loaded {
                 Ok(state) => {
@@ -85,6 +87,8 @@ pub(crate) fn start(
                     owner.file_failures.record((key, restore_spec.epoch), &restore_spec.checkpoint, problem, severity);
                     warn!(job = %key.job, shard = %key.shard, error = format!("{error:#}"),
                         "failed to load shard from checkpoint; retrying");
+                    // The location may be repaired or mounted meanwhile.
+                    source = Arc::default();
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
@@ -124,27 +128,26 @@ async fn load(
     server: &Arc<ServerState>,
     shard: ShardId,
     view: &JobView,
-    restore_spec: &RestoreSpec,
+    (restore_spec, source): (&RestoreSpec, &Source),
     permit: &mut Option<SemaphorePermit<'_>>,
 ) -> anyhow::Result<ShardState> {
     let name = CheckpointName::new(restore_spec.checkpoint.as_str())?;
-    let finding = async {
+    let finding = source.get_or_try_init(|| async {
         let repository = super::repository(&restore_spec.uri, Access::Read).await?;
         let chain = repository.chain(repository.manifest(&restore_spec.job, &name).await?).await?;
-        anyhow::Ok((repository, chain))
-    };
+        anyhow::Ok((repository, chain.into()))
+    });
     let (repository, chain) = release_if_stalled(permit, STALL_TIMEOUT, finding).await?;
-    let chain: Arc<[Manifest]> = chain.into();
     let newest @ Manifest { job, .. } = chain.last().context("the checkpoint chain is empty")?;
     ensure!(job.seed == view.spec.seed, "the checkpoint's seed differs from the job's");
     let mut state = if job.shards == view.spec.shards {
         let identity = ShardIdentity { shard, shards: job.shards, seed: job.seed };
-        load_files(server, &repository, &chain, identity, permit).await?
+        load_files(server, repository, chain, identity, permit).await?
     } else {
         let wanted = Wanted { shards: &[shard], count: view.spec.shards, may_repeat: true };
         let server = Arc::clone(server);
         let make_room = move |state: &mut ShardState| make_room(&server, state);
-        let assembling = Box::pin(assemble(&repository, &chain, wanted, make_room));
+        let assembling = Box::pin(assemble(repository, chain, wanted, make_room));
         let mut states = release_if_stalled(permit, STALL_TIMEOUT, assembling).await?;
         states.pop().context("no shard was built")?
     };
@@ -152,7 +155,7 @@ async fn load(
         // The job does not use an attachment that the coordinator has found damaged.
         let mut names = newest.attachments();
         names.retain(|&name| view.requests.attachments.is_stored(name));
-        let reading = load_attachments(&repository, &job.name, names, &mut state);
+        let reading = load_attachments(repository, &job.name, names, &mut state);
         release_if_stalled(permit, STALL_TIMEOUT, reading).await?;
     }
     Ok(state)
