@@ -75,6 +75,7 @@ nav:
       - Change hyperparameters: guides/hyperparameters.md
       - Resume training: guides/resume.md
       - Warm start: guides/warm-start.md
+      - Retrain every day: guides/daily-retraining.md
       - Learn online: guides/online-learning.md
       - GPUs: guides/gpus.md
       - MLflow: guides/mlflow.md

@@ -38,6 +38,7 @@ SLOW = (
     "getting-started/training-script.md",
     "getting-started/your-own-data.md",
     "guides/big-models.md",
+    "guides/daily-retraining.md",
     "guides/early-stopping.md",
     "guides/elastic-workers.md",
     "guides/gpus.md",
