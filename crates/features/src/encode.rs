@@ -12,6 +12,7 @@ pub mod malformed;
 pub mod notation;
 pub mod rules;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
@@ -86,7 +87,7 @@ impl Encoder {
         let selected = self.schema.filter(split, chunk, self.reads_stream)?;
         let chunk = selected.as_ref().unwrap_or(chunk);
         let batch = &chunk.batch;
-        let rows = Rows { encoder: self, split, batch, numbers: &chunk.rows };
+        let rows = Rows::new(self, split, chunk);
         rows.pad_parallel(out);
         for (index, feature) in self.schema.features().iter().enumerate() {
             if self.schema.has_parallel_columns(index) && self.schema.reads_feature(index) {
@@ -132,9 +133,17 @@ struct Rows<'a> {
     split: &'a Split,
     batch: &'a RecordBatch,
     numbers: &'a [u64],
+    /// Where the search for a column starts. Most are wanted in their order, and a search from the
+    /// first one would make a request of one row quadratic in its columns.
+    next_column: Cell<usize>,
 }
 
 impl<'a> Rows<'a> {
+    fn new(encoder: &'a Encoder, split: &'a Split, chunk: &'a Chunk) -> Self {
+        let next_column = Cell::new(0);
+        Self { encoder, split, batch: &chunk.batch, numbers: &chunk.rows, next_column }
+    }
+
     fn count(&self) -> usize {
         self.batch.num_rows()
     }
@@ -145,7 +154,9 @@ impl<'a> Rows<'a> {
 
     fn column_with(&self, name: &str, rules: &'a Rules) -> Result<Column<'a>> {
         let fields = self.batch.schema_ref().fields();
-        let Some((index, field)) = fields.find(name) else {
+        let start = self.next_column.get();
+        let mut indexes = (start..fields.len()).chain(0..start);
+        let Some(index) = indexes.find(|&index| fields[index].name() == name) else {
             return Err(Error::MissingColumn {
                 file: self.split.file.clone(),
                 column: name.into(),
@@ -153,10 +164,9 @@ impl<'a> Rows<'a> {
                 hint: None,
             });
         };
-        Column::new(field, self.batch.column(index), rules).map_err(|reason| Error::Column {
-            file: self.split.file.clone(),
-            column: name.into(),
-            reason,
+        self.next_column.set(index + 1);
+        Column::new(&fields[index], self.batch.column(index), rules).map_err(|reason| {
+            Error::Column { file: self.split.file.clone(), column: name.into(), reason }
         })
     }
 

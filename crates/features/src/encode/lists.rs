@@ -91,7 +91,7 @@ impl Encoder {
             Err(_) => None,
         };
         let chunk = selected.as_ref().unwrap_or(chunk);
-        let rows = Rows { encoder: self, split, batch: &chunk.batch, numbers: &chunk.rows };
+        let rows = Rows::new(self, split, chunk);
         let column = rows.column(name).ok();
         let salt = Salt::new("");
         let mut scratch = Scratch::default();
