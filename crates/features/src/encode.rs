@@ -12,11 +12,11 @@ pub mod malformed;
 pub mod notation;
 pub mod rules;
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use arrow_array::RecordBatch;
+use foldhash::HashMap;
 
 use crate::encode::bag::Bag;
 use crate::encode::column::{Column, Fault, RowFault, Scratch};
@@ -86,7 +86,6 @@ impl Encoder {
     pub fn append(&self, out: &mut Encoded, split: &Arc<Split>, chunk: &Chunk) -> Result<()> {
         let selected = self.schema.filter(split, chunk, self.reads_stream)?;
         let chunk = selected.as_ref().unwrap_or(chunk);
-        let batch = &chunk.batch;
         let rows = Rows::new(self, split, chunk);
         rows.pad_parallel(out);
         for (index, feature) in self.schema.features().iter().enumerate() {
@@ -122,7 +121,7 @@ impl Encoder {
         }
         let origin = |&row| crate::Origin { split: split.clone(), row };
         out.origins.extend(chunk.rows.iter().map(origin));
-        out.end_rows(batch.num_rows());
+        out.end_rows(rows.count());
         Ok(())
     }
 }
@@ -133,15 +132,16 @@ struct Rows<'a> {
     split: &'a Split,
     batch: &'a RecordBatch,
     numbers: &'a [u64],
-    /// Where the search for a column starts. Most are wanted in their order, and a search from the
-    /// first one would make a request of one row quadratic in its columns.
-    next_column: Cell<usize>,
+    /// The position of the first column of each name. Searching the batch for each one would make a
+    /// request of one row quadratic in its columns.
+    positions: HashMap<&'a str, usize>,
 }
 
 impl<'a> Rows<'a> {
     fn new(encoder: &'a Encoder, split: &'a Split, chunk: &'a Chunk) -> Self {
-        let next_column = Cell::new(0);
-        Self { encoder, split, batch: &chunk.batch, numbers: &chunk.rows, next_column }
+        let fields = chunk.batch.schema_ref().fields().iter().enumerate();
+        let positions = fields.rev().map(|(index, field)| (field.name().as_str(), index)).collect();
+        Self { encoder, split, batch: &chunk.batch, numbers: &chunk.rows, positions }
     }
 
     fn count(&self) -> usize {
@@ -154,9 +154,7 @@ impl<'a> Rows<'a> {
 
     fn column_with(&self, name: &str, rules: &'a Rules) -> Result<Column<'a>> {
         let fields = self.batch.schema_ref().fields();
-        let start = self.next_column.get();
-        let mut indexes = (start..fields.len()).chain(0..start);
-        let Some(index) = indexes.find(|&index| fields[index].name() == name) else {
+        let Some(&index) = self.positions.get(name) else {
             return Err(Error::MissingColumn {
                 file: self.split.file.clone(),
                 column: name.into(),
@@ -164,7 +162,6 @@ impl<'a> Rows<'a> {
                 hint: None,
             });
         };
-        self.next_column.set(index + 1);
         Column::new(&fields[index], self.batch.column(index), rules).map_err(|reason| {
             Error::Column { file: self.split.file.clone(), column: name.into(), reason }
         })

@@ -125,6 +125,18 @@ async fn export_scores_nulls_lists_and_unseen_keys() {
 }
 
 #[tokio::test]
+async fn first_of_two_columns_of_one_name_is_encoded() {
+    let (model, _) = Fixture::new().await.export("model", Options::default()).await.unwrap();
+    let rows = batch(SAMPLES);
+    let other: ArrayRef = Arc::new(Float64Array::from(vec![9.0; SAMPLES.len()]));
+    let columns = ["price", "tags", "user"].into_iter().zip(rows.columns().iter().cloned());
+    let rows = RecordBatch::try_from_iter(columns.chain([("price", other)])).unwrap();
+    let encoded = model.encode(&rows).unwrap();
+    let predictions = model.run_and_count(&[&encoded], &mut model.tally()).unwrap();
+    assert_eq!(predictions.values[0], scores(&model));
+}
+
+#[tokio::test]
 async fn errors_name_the_column_and_the_row() {
     let (model, _) = Fixture::new().await.export("model", Options::default()).await.unwrap();
     let mut samples = vec![SAMPLES[0]; 1500];
