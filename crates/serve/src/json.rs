@@ -137,7 +137,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    #[inline]
+    // Most strings are short keys, for which the call costs more than the scan.
+    #[inline(always)]
     pub(crate) fn string(&mut self) -> Result<Cow<'a, str>> {
         self.expect(b'"', "a string")?;
         let rest = self.rest();

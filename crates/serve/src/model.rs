@@ -1,9 +1,9 @@
 //! One version of the model, with its names in the protocol.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use downpour_predict::{ColumnKind, Predictor};
+use foldhash::HashMap;
 use http::HeaderValue;
 
 use crate::error::{Error, Result, quote};
@@ -36,7 +36,7 @@ pub(crate) struct Model {
 
 impl Model {
     pub(crate) fn new(name: &str, position: usize, predictor: Arc<Predictor>) -> Self {
-        let mut inputs = HashMap::new();
+        let mut inputs = HashMap::default();
         // Values come last, so that a column whose name has one of the suffixes keeps its name.
         for (suffix, role) in
             [(LENGTHS, Role::Lengths), (WEIGHTS, Role::Weights), ("", Role::Values)]
