@@ -33,7 +33,8 @@
 #[cfg(not(feature = "sim"))]
 pub mod cli;
 mod config;
-#[cfg(fuzzing)]
+#[cfg(debug_assertions)]
+#[doc(hidden)]
 pub mod fuzzing;
 pub mod host;
 mod metrics;
@@ -42,7 +43,7 @@ mod rpc;
 mod server;
 pub mod shard;
 pub mod storage;
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, debug_assertions))]
 mod test_support;
 mod throttle;
 

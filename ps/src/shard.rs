@@ -24,7 +24,7 @@ pub mod snapshot_loader;
 pub mod state;
 #[cfg(test)]
 pub(crate) mod tests;
-#[cfg(fuzzing)]
+#[cfg(all(debug_assertions, not(test)))]
 #[allow(dead_code)]
 pub(crate) mod tests {
     pub(crate) mod fixture;

@@ -299,7 +299,7 @@ fn client_requests(model: usize) -> Vec<Request> {
     let keys = job::raw_keys([5, 7]);
     let deletion = v1::Deletion { variable: 2, keys, session: 3, ..Default::default() };
     let held = job::push(1, 7, job::gradients(model, &job::raw_keys([3, 5])));
-    let held = v1::PushRequest { began: Some(1), ..held };
+    let held = v1::PushRequest { began: 1, ..held };
     requests.extend([Request::Delete(deletion), Request::Push(encoded(&held))]);
     requests.push(Request::Pull(pull(1, 1, job::raw_keys([3, 5]))));
     requests.push(Request::Scan(v1::ScanRequest { variable: 1, ..Default::default() }));

@@ -19,7 +19,8 @@ fuzz_mutator!(|data: &mut [u8], size: usize, size_max: usize, seed: u32| {
     mutate::text(data, size, size_max, seed)
 });
 
-const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/tests/releases/format-2/small");
+const RELEASE: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../python/tests/releases/format-2/small");
 const ROUTES: [&str; 3] =
     ["/v2/models/release/infer", "/v2/models/release/recommend", "/v1/models/release:predict"];
 const SEEDS: [&str; 6] = [
@@ -55,6 +56,7 @@ fn start() -> SocketAddr {
         format!("--model={RELEASE}/export"),
         format!("--catalog={}", catalog.display()),
         format!("--listen={address}"),
+        "--attribute=price".to_owned(),
         "--threads=1".to_owned(),
         "--log-level=error".to_owned(),
     ];
