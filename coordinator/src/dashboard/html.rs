@@ -72,8 +72,7 @@ pub(super) struct Query(BTreeMap<String, String>);
 
 impl Query {
     pub(super) fn parse(query: &str) -> Self {
-        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        Self(pairs.map(|(key, value)| (decode(key), decode(value))).collect())
+        Self(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }
 
     pub(super) fn get(&self, key: &str) -> &str {
@@ -93,38 +92,12 @@ impl Query {
 
     /// Returns the relative URL of `page` with these parameters. "" is the current page.
     pub(super) fn url(&self, page: &str) -> String {
-        let pairs = self.pairs().map(|(key, value)| format!("{}={}", encode(key), encode(value)));
-        format!("{page}?{}", pairs.collect::<Vec<_>>().join("&"))
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        format!("{page}?{}", query.extend_pairs(self.pairs()).finish())
     }
 }
 
 /// Returns the relative URL of `page` with one parameter.
 pub(super) fn url(page: &str, key: &str, value: &str) -> String {
-    format!("{page}?{key}={}", encode(value))
-}
-
-fn encode(text: &str) -> String {
-    let mut encoded = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
-            encoded.push(byte.into());
-        } else {
-            _ = write!(encoded, "%{byte:02X}");
-        }
-    }
-    encoded
-}
-
-fn decode(text: &str) -> String {
-    let text = text.replace('+', " ");
-    let mut parts = text.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for part in parts {
-        let escape = part.split_at_checked(2);
-        let escape = escape.and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
-        let (byte, rest) = escape.unwrap_or((b'%', part));
-        bytes.push(byte);
-        bytes.extend(rest.bytes());
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    Query::default().with(key, value).url(page)
 }
