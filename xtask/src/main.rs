@@ -27,6 +27,7 @@ mod python;
 mod reference;
 mod rules;
 mod sdk;
+mod shell;
 mod sim;
 mod steps;
 mod tidy;

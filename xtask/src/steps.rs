@@ -57,7 +57,7 @@ pub(crate) static STEPS: [Step; 12] = [
     Step {
         name: "tidy",
         tier: Tier::Default,
-        description: "file sizes, line lengths, forbidden words, import cycles and cargo features",
+        description: "sizes, line lengths, forbidden words, import cycles, features, shell scripts",
         run: |run| tidy::check(run.root),
     },
     Step {

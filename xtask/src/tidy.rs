@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use crate::{Result, cycles, features, layers, rules};
+use crate::{Result, cycles, features, layers, rules, shell};
 
 const FILE_BYTES_MAX: usize = 5_000_000;
 const SOURCE_LINES_MAX: usize = 900;
@@ -132,7 +132,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
     }
     if problems.is_empty() {
         eprintln!("Checked {} files", files.len());
-        return Ok(());
+        return shell::check(root, &files);
     }
     Err(format!("found {} problems:\n  {}", problems.len(), problems.join("\n  ")))
 }
