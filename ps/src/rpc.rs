@@ -12,4 +12,5 @@ pub(crate) mod push;
 pub(crate) mod replica;
 pub(crate) mod reply;
 mod rows;
+mod scan;
 pub(crate) mod service;

@@ -4,25 +4,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use downpour_core::id::{Incarnation, JobId, PrimaryEpoch, ShardId, VariableId};
-use downpour_core::model::storage::Storage;
+use downpour_core::id::{Incarnation, JobId, ShardId};
 use downpour_proto::access::Caller;
-use downpour_proto::tensor::Keys;
 use downpour_proto::v1;
 use downpour_proto::v1::shard_server::Shard;
 use futures::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::host::gate;
 use crate::host::hosted::{Hosted, ShardKey};
 use crate::host::membership::Current;
 use crate::host::server_state::{Process, ServerState};
-use crate::rpc::{attachments, pull, push, rows};
-use crate::shard::state::ShardState;
-use crate::storage::disk::Fetch;
-
-/// Approximate size of a scan's page, in bytes. Pushes to the shard wait while a page is read.
-const SCAN_PAGE_BYTES: usize = 512 << 10;
+use crate::rpc::{attachments, pull, push, rows, scan};
 
 /// Implements the `Shard` service.
 #[derive(Clone, Debug)]
@@ -79,18 +71,7 @@ impl Shard for Service {
         request: Request<v1::ReadMarksRequest>,
     ) -> Result<Response<v1::ReadMarksResponse>, Status> {
         check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
-        let v1::ReadMarksRequest { job, incarnation, shard, epoch, view_version, run } =
-            request.into_inner();
-        let (server, hosted) = find(&self.current, job, incarnation, ShardId(shard))?;
-        let contact = || server.lease.contact();
-        let (ticket, marks) = {
-            let shard = hosted.shard.lock();
-            let read = shard.read_marks((PrimaryEpoch(epoch), view_version), run, contact());
-            let (ticket, marks) = read.ok_or_else(not_served)?;
-            (ticket, marks.map(Into::into))
-        };
-        hosted.settled(&ticket, contact).await.map_err(|_| not_served())?;
-        Ok(Response::new(v1::ReadMarksResponse { marks }))
+        scan::read_marks(&self.current, request.get_ref()).await.map(Response::new)
     }
 
     async fn delete_rows(
@@ -114,36 +95,7 @@ impl Shard for Service {
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<v1::ScanResponse>, Status> {
         check_job(&Caller::of(&request), &self.current, request.get_ref().job)?;
-        let request = request.into_inner();
-        let v1::ScanRequest { job, incarnation, shard, epoch, variable, cursor, count, .. } =
-            request;
-        let keys = Keys::new("keys", &request.keys)?;
-        let count = count.map(Storage::try_from).transpose()?;
-        let (host, hosted) = find(&self.current, job, incarnation, ShardId(shard))?;
-        let id = VariableId(variable);
-        let mut fetch = Fetch::default();
-        if count.is_none() && host.cache.has_spilled() {
-            let planned = hosted.shard.lock().state().plan_scan(id, cursor, SCAN_PAGE_BYTES);
-            fetch = gate::read(&host, planned).await;
-        }
-        let page = |state: &ShardState| {
-            let Some(storage) = count else {
-                return match request.weights_only {
-                    true => state.scan_weights(id, cursor, SCAN_PAGE_BYTES, &fetch),
-                    false => state.scan(id, cursor, SCAN_PAGE_BYTES, &fetch),
-                };
-            };
-            let mut response = state.count(id, cursor, storage.expire_after, keys)?;
-            let count = response.count.as_mut()?;
-            count.free_bytes = host.free_bytes();
-            let others = request.other_tables.iter();
-            count.other_rows = others.map(|&id| state.table_rows(VariableId(id))).collect();
-            Some(response)
-        };
-        let page = hosted.shard.lock().read_rows(PrimaryEpoch(epoch), host.lease.contact(), page);
-        page.ok().flatten().map(Response::new).ok_or_else(|| {
-            Status::unavailable(format!("variable {variable} is not served here in epoch {epoch}"))
-        })
+        scan::scan(&self.current, request.get_ref()).await.map(Response::new)
     }
 }
 

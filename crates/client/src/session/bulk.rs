@@ -1,6 +1,7 @@
 //! Writes and reads many rows outside of training: assignments and scans.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,7 +14,6 @@ use downpour_core::routing::shard_of;
 use downpour_proto::convert::validate::LOOKUP_KEYS_MAX;
 use downpour_proto::tensor::Keys;
 use downpour_proto::v1;
-use futures::StreamExt as _;
 
 use crate::push::assignment::Assignment;
 use crate::push::{MarkedShards, PushBatch, PushTicket};
@@ -25,8 +25,6 @@ use crate::{Error, JobState, RejectionKind};
 const PUSH_FLOATS: usize = 1 << 18;
 /// Maximum number of unacknowledged pushes of an assignment.
 const PUSHES_IN_FLIGHT_MAX: usize = 4;
-/// Maximum number of shards that are asked at once.
-pub(super) const SHARDS_IN_FLIGHT_MAX: usize = 64;
 
 impl Session {
     /// Overwrites rows or blocks, and waits until every in-sync replica has them. An assignment of
@@ -84,8 +82,13 @@ impl Session {
         view_version: u64,
     ) -> Result<Vec<Marks>, Error> {
         let servers = Primaries::of_state(&state);
-        let read = |shard| {
-            let send = move |mut primary: Primary| {
+        let shards = state.view.spec.shards;
+        let mut ahead = Ahead::default();
+        let mut by_shard = Vec::new();
+        for shard in 0..shards {
+            let known = ahead.take(shard);
+            let send = |mut primary: Primary| {
+                let more_shards = primary.own_shards(ahead.unread(shard + 1..shards));
                 let request = v1::ReadMarksRequest {
                     job: self.job().0,
                     incarnation: primary.server.incarnation.0,
@@ -93,17 +96,22 @@ impl Session {
                     epoch: primary.epoch.0,
                     view_version,
                     run,
+                    more_shards: more_shards.clone(),
                 };
-                async move { primary.client.read_marks(request).await }
+                async move {
+                    Ok(primary.client.read_marks(request).await?.map(|own| (own, more_shards)))
+                }
             };
-            servers.call(self, "read the progress of tasks", ShardId(shard), send)
-        };
-        let shards = futures::stream::iter(0..state.view.spec.shards);
-        let mut responses = shards.map(read).buffered(SHARDS_IN_FLIGHT_MAX);
-        let mut by_shard = Vec::new();
-        while let Some(response) = responses.next().await {
-            let marks = response?.marks.map(RunMarks::try_from).transpose()?;
-            by_shard.push(Marks(Vec::from_iter(marks)));
+            let marks = match known {
+                Some(v1::ReadMarksResponse { marks, .. }) => marks,
+                None => {
+                    let what = "read the progress of tasks";
+                    let (own, asked) = servers.call(self, what, ShardId(shard), send).await?;
+                    ahead.add(&asked, own.more);
+                    own.marks
+                }
+            };
+            by_shard.push(Marks(Vec::from_iter(marks.map(RunMarks::try_from).transpose()?)));
         }
         Ok(by_shard)
     }
@@ -127,6 +135,12 @@ impl Session {
         let unknown = || Error::unknown_variable(&state.view.spec.name, table);
         let spec = &state.view.variable(table).ok_or_else(unknown)?.spec;
         let row_bytes = spec.row_layout().ok_or_else(unknown)?.row_bytes();
+        if spec.row_budget().is_none() {
+            let free = self.least_free_bytes(&state, table).await?;
+            if keys.len() as u64 * row_bytes <= free {
+                return Ok(());
+            }
+        }
         let mut scan = self.scan_in(&state, table);
         let mut other_rows = 0;
         let mut needed_bytes = BTreeMap::<ServerRef, u64>::new();
@@ -171,6 +185,22 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Returns the memory for new rows on the fullest primary, which is cheaper to ask for than the
+    /// keys that are new.
+    async fn least_free_bytes(
+        &self,
+        state: &Arc<JobState>,
+        table: VariableId,
+    ) -> Result<u64, Error> {
+        let mut scan = self.scan_in(state, table);
+        let mut least = u64::MAX;
+        for shard in (0..scan.shards).map(ShardId) {
+            let free = scan.look_up(shard, Vec::new()).await?.free_bytes;
+            least = least.min(free.unwrap_or(u64::MAX));
+        }
+        Ok(least)
     }
 
     /// Returns those of `keys` for which a table has no row.
@@ -262,6 +292,7 @@ impl Session {
             keys: Bytes::new(),
             other_tables: Vec::new(),
             weights_only: false,
+            ahead: Ahead::default(),
             servers: Primaries::of_state(state),
         }
     }
@@ -290,7 +321,7 @@ impl Session {
         self.across_reshards(|state| self.count_rows_in(state, table)).await
     }
 
-    /// Returns the number of rows of each table, with one request for each shard.
+    /// Returns the number of rows of each table, with one request for each server.
     ///
     /// # Errors
     /// Fails as [`Session::count_rows`] does.
@@ -343,6 +374,24 @@ impl Session {
             }
         }
         Ok(total)
+    }
+}
+
+/// The responses of shards that a server has sent together with that of an earlier one.
+#[derive(Default)]
+struct Ahead<T>(BTreeMap<u32, T>);
+
+impl<T> Ahead<T> {
+    fn unread(&self, shards: Range<u32>) -> impl Iterator<Item = u32> {
+        shards.filter(|shard| !self.0.contains_key(shard))
+    }
+
+    fn add(&mut self, asked: &[v1::ShardEpoch], responses: Vec<T>) {
+        self.0.extend(asked.iter().map(|asked| asked.shard).zip(responses));
+    }
+
+    fn take(&mut self, shard: u32) -> Option<T> {
+        self.0.remove(&shard)
     }
 }
 
@@ -425,6 +474,8 @@ pub struct Scan {
     /// The further tables whose rows a count has.
     other_tables: Vec<u32>,
     weights_only: bool,
+    /// The first pages of later shards, for a request without `keys`.
+    ahead: Ahead<v1::ScanResponse>,
     servers: Primaries,
 }
 
@@ -485,8 +536,14 @@ impl Scan {
         Ok(response)
     }
 
-    async fn request_with_retries(&self) -> Result<v1::ScanResponse, Error> {
+    async fn request_with_retries(&mut self) -> Result<v1::ScanResponse, Error> {
+        let is_first = self.cursor == 0 && self.keys.is_empty();
+        if let Some(response) = self.ahead.take(self.shard).filter(|_| is_first) {
+            return Ok(response);
+        }
+        let later = self.shard + 1..if is_first { self.shards } else { 0 };
         let send = |mut primary: Primary| {
+            let more_shards = primary.own_shards(self.ahead.unread(later.clone()));
             let request = v1::ScanRequest {
                 job: self.session.job().0,
                 incarnation: primary.server.incarnation.0,
@@ -498,9 +555,13 @@ impl Scan {
                 keys: self.keys.clone(),
                 other_tables: self.other_tables.clone(),
                 weights_only: self.weights_only,
+                more_shards: more_shards.clone(),
             };
-            async move { primary.client.scan(request).await }
+            async move { Ok(primary.client.scan(request).await?.map(|own| (own, more_shards))) }
         };
-        self.servers.call(&self.session, "scan", ShardId(self.shard), send).await
+        let (mut response, asked) =
+            self.servers.call(&self.session, "scan", ShardId(self.shard), send).await?;
+        self.ahead.add(&asked, std::mem::take(&mut response.more));
+        Ok(response)
     }
 }

@@ -10,10 +10,13 @@ use downpour_proto::convert::validate::LOOKUP_KEYS_MAX;
 use downpour_proto::v1::{self, SessionKind};
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::session::bulk::{SHARDS_IN_FLIGHT_MAX, by_shard};
+use crate::session::bulk::by_shard;
 use crate::session::primaries::{Primaries, Primary};
 use crate::session::{Job, Session, SessionOptions};
 use crate::{Error, JobState};
+
+/// Maximum number of shards that are asked at once.
+const SHARDS_IN_FLIGHT_MAX: usize = 64;
 
 const WHAT: &str = "delete rows";
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use downpour_core::id::{PrimaryEpoch, ServerRef, ShardId};
 use downpour_proto::access::Role;
 use downpour_proto::transport::grpc::{self, MESSAGE_BYTES_MAX};
+use downpour_proto::v1;
 use downpour_proto::v1::shard_client::ShardClient;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -20,12 +21,25 @@ use crate::{Error, JobState};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a failed request is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The most further shards that one request names.
+const MORE_SHARDS_MAX: usize = 255;
 
 /// The target of one attempt.
 pub(super) struct Primary {
     pub(super) client: ShardClient<Channel>,
     pub(super) server: ServerRef,
     pub(super) epoch: PrimaryEpoch,
+    state: Arc<JobState>,
+}
+
+impl Primary {
+    /// Returns the first of `shards` that this server is the primary of too.
+    pub(super) fn own_shards(&self, shards: impl Iterator<Item = u32>) -> Vec<v1::ShardEpoch> {
+        let routes = shards.map(|shard| (shard, self.state.route(ShardId(shard))));
+        let own = routes.filter(|(_, route)| route.primary == Some(self.server));
+        let own = own.map(|(shard, route)| v1::ShardEpoch { shard, epoch: route.epoch.0 });
+        own.take(MORE_SHARDS_MAX).collect()
+    }
 }
 
 /// The connections of a series of requests.
@@ -84,7 +98,7 @@ impl Primaries {
         }
     }
 
-    fn connect(&self, state: &JobState, shard: ShardId) -> Result<Primary, String> {
+    fn connect(&self, state: &Arc<JobState>, shard: ShardId) -> Result<Primary, String> {
         let route = state.route(shard);
         let server = route.primary.ok_or("no primary (see `psctl status`)")?;
         let mut clients = self.clients.lock();
@@ -98,6 +112,6 @@ impl Primaries {
                 clients.entry(server).or_insert(client).clone()
             }
         };
-        Ok(Primary { client, server, epoch: route.epoch })
+        Ok(Primary { client, server, epoch: route.epoch, state: Arc::clone(state) })
     }
 }

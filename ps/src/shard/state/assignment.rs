@@ -34,7 +34,7 @@ impl ShardState {
         let keys = keys.into_iter().flat_map(u64::to_le_bytes).collect();
         let steps = Some(variable.steps);
         let page = v1::Assignment { keys, values: values.freeze(), steps, ..Default::default() };
-        Some(v1::ScanResponse { page: Some(page), next, count: None, imported_keys })
+        Some(v1::ScanResponse { page: Some(page), next, imported_keys, ..Default::default() })
     }
 
     /// Like [`ShardState::scan`], for only the keys and the weights of a table.
