@@ -32,7 +32,7 @@ use downpour_proto::v1::coordinator_client::CoordinatorClient;
 use downpour_proto::v1::operator_client::OperatorClient;
 use serde::Serialize;
 use tokio::net::TcpListener;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify, watch};
 use tonic::transport::Channel;
 use tracing::info;
 
@@ -45,6 +45,8 @@ use snapshot::Snapshot;
 
 /// Interval between samples. Servers and workers report at the same rate.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The further pause without traffic. A commit or a request for a page ends it.
+const IDLE_PAUSE: Duration = Duration::from_secs(18);
 /// Interval between attempts while there is no leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Time allowed for the leader's responses.
@@ -96,16 +98,29 @@ impl Model {
 type Polled = (v1::GetClusterResponse, Vec<v1::ClusterEvent>);
 
 #[derive(Clone, Debug, Default)]
-struct SharedModel(Arc<Mutex<Model>>);
+struct SharedModel {
+    model: Arc<Mutex<Model>>,
+    /// True from the start of an idle pause until the next sample is recorded.
+    is_outdated: watch::Sender<bool>,
+    wanted: Arc<Notify>,
+}
 
 impl SharedModel {
+    /// Ends an idle pause, and waits for the sample after it.
+    async fn refresh(&self) {
+        if *self.is_outdated.borrow() {
+            self.wanted.notify_one();
+            _ = self.is_outdated.subscribe().wait_for(|is_outdated| !is_outdated).await;
+        }
+    }
+
     /// Runs `work` on a blocking thread, so that a large page cannot delay heartbeats. Callers take
     /// turns, which limits the dashboard to one core. Returns `None` if `work` panics.
     async fn with<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Model) -> T + Send + 'static,
     ) -> Option<T> {
-        let mut model = self.0.clone().lock_owned().await;
+        let mut model = self.model.clone().lock_owned().await;
         threads::blocking(move || work(&mut model)).await.ok()
     }
 }
@@ -135,12 +150,13 @@ impl Dashboard {
     /// Samples and serves until shutdown.
     pub(crate) fn start(self, handle: Handle, group: Group, shutdown: &Shutdown) {
         let Self { listener, loopback_host, own } = self;
-        let model = SharedModel(Arc::new(Mutex::new(Model {
+        let first = Model {
             cluster: group.cluster.clone(),
             coordinator: group.me,
             error: Some("This coordinator is starting.".into()),
             ..Model::default()
-        })));
+        };
+        let model = SharedModel { model: Arc::new(Mutex::new(first)), ..SharedModel::default() };
         let sampling = Sampler { handle, group, own, leader: None }.run(model.clone());
         shutdown.spawn("dashboard sampler", shutdown.token().run_until_cancelled_owned(sampling));
         let router = Router::new().fallback(handle_request).with_state((model, loopback_host));
@@ -159,7 +175,9 @@ struct Sampler {
 
 impl Sampler {
     async fn run(mut self, model: SharedModel) {
+        let mut status = self.handle.watch_status();
         loop {
+            status.mark_unchanged();
             let started = Instant::now();
             let polled = self.poll().await;
             // A cluster whose state takes long to fetch is sampled less often.
@@ -167,8 +185,18 @@ impl Sampler {
                 Ok(_) => INTERVAL.max(2 * started.elapsed()),
                 Err(_) => RETRY_INTERVAL,
             };
+            let is_idle = polled.as_ref().is_ok_and(|(cluster, _)| is_idle(cluster));
             model.with(move |model| model.record(unix_ms(), polled)).await;
+            model.is_outdated.send_replace(false);
             tokio::time::sleep(pause).await;
+            if is_idle {
+                model.is_outdated.send_replace(true);
+                tokio::select! {
+                    () = tokio::time::sleep(IDLE_PAUSE) => {}
+                    () = model.wanted.notified() => {}
+                    _ = status.changed() => {}
+                }
+            }
         }
     }
 
@@ -207,6 +235,15 @@ impl Sampler {
     }
 }
 
+/// Returns true if no server has reported a pull or a push, and no worker could start without a
+/// commit.
+fn is_idle(cluster: &v1::GetClusterResponse) -> bool {
+    let mut loads = cluster.loads.iter().filter_map(|node| node.load.as_ref());
+    let mut sessions = cluster.jobs.iter().flat_map(|job| &job.sessions);
+    loads.all(|load| load.pushed_bytes_per_s == 0.0 && load.pulled_bytes_per_s == 0.0)
+        && sessions.all(|session| session.kind() != v1::SessionKind::Worker)
+}
+
 async fn handle_request(
     State((model, loopback_host)): State<(SharedModel, Option<String>)>,
     method: Method,
@@ -221,6 +258,7 @@ async fn handle_request(
     } else if method != Method::GET && method != Method::HEAD {
         (StatusCode::METHOD_NOT_ALLOWED, "The dashboard is read-only.\n").into_response()
     } else {
+        _ = tokio::time::timeout(TIMEOUT, model.refresh()).await;
         let response = model.with(move |model| respond(model, &uri)).await;
         response.unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
     };

@@ -19,6 +19,7 @@ pub mod retention;
 pub mod slow_servers;
 pub mod store_checks;
 pub mod traces;
+mod wakeup;
 
 use crate::raft::Handle;
 use crate::state::command::Body;

@@ -1,5 +1,6 @@
 //! The I/O shell that hosts shards: membership, leases, replication and checkpoints.
 
+pub(crate) mod activity;
 pub(crate) mod cache;
 pub(crate) mod checkpoint;
 pub(crate) mod coordinators;

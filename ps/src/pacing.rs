@@ -34,19 +34,33 @@ impl Pacer {
         Pacer { controller, turn: Semaphore::new(1), metrics }
     }
 
-    /// Passes the latest requests to the controller. Call this about every 100 ms.
-    pub(crate) fn sample(&self) {
+    fn requests(&self) -> Requests {
         let metrics = &self.metrics;
         let mut requests = Requests::default();
         for latency in [&metrics.pull_seconds, &metrics.push_seconds, &metrics.replicate_seconds] {
             requests.count += latency.get_sample_count();
             requests.seconds += latency.get_sample_sum();
         }
+        requests
+    }
+
+    /// Precedes the first sample after a time without any.
+    pub(crate) fn restart(&self) {
+        let requests = self.requests();
+        self.controller.lock().restart(Instant::now(), requests);
+    }
+
+    /// Passes the latest requests to the controller. Call this about every 100 ms. Returns false if
+    /// that may stop until the next request.
+    pub(crate) fn sample(&self) -> bool {
+        let metrics = &self.metrics;
+        let requests = self.requests();
         let mut controller = self.controller.lock();
         let now = Instant::now();
         controller.sample(now, requests);
         metrics.background_budget.set(controller.budget(now));
         metrics.training_slowdown.set(controller.slowdown());
+        controller.remembers_requests()
     }
 
     /// Waits until no other caller holds the returned permit, the server is idle, or `is_exempt`.

@@ -18,12 +18,12 @@ use downpour_core::protocol::task_queue::TaskQueue;
 use downpour_proto::v1;
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::liveness::Liveness;
+use crate::leader::wakeup::{IDLE_INTERVAL, Wakeup};
 use crate::leader::{network_check, ownership, reshard};
 use crate::raft::{Error as RaftError, Handle, unix_ms};
 use crate::state::checkpoints::missing;
@@ -36,6 +36,10 @@ use crate::state::deletions::CheckpointRef;
 use crate::state::{Cluster, Job};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The shortest interval between two looks at the jobs. Callers wait for a saved checkpoint's end.
+const INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// The longest interval between two looks at a job that has a schedule.
+const SCHEDULE_INTERVAL: Duration = Duration::from_secs(2);
 /// A chain of increments that were requested one by one may get this long, however much they weigh.
 const REQUESTED_CHAIN_MIN: usize = 10;
 /// Time without progress after which a checkpoint is aborted. Extended by the time needed to save
@@ -106,11 +110,12 @@ pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: Cancellat
     // Retention has its own tasks, because a slow store can keep it busy for minutes.
     let mut retention = KeyedTasks::new();
     let completed = Arc::new(Completed::default());
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut wakeup = Wakeup::new(handle.watch_status());
     loop {
+        let is_busy = jobs.is_any_busy() || !completed.lock().is_empty();
+        let longest = longest_interval(&handle.cluster(), is_busy);
         tokio::select! {
-            _ = ticks.tick() => {}
+            () = wakeup.next(INTERVAL_MIN, longest) => {}
             () = stop.cancelled() => return,
         }
         if !handle.status().is_leader() {
@@ -164,6 +169,20 @@ pub async fn run(handle: Handle, liveness: Arc<Mutex<Liveness>>, stop: Cancellat
             });
         }
     }
+}
+
+/// Returns the time after which an action may be due without a commit.
+fn longest_interval(cluster: &Cluster, is_busy: bool) -> Duration {
+    if is_busy || cluster.jobs.values().any(|job| job.checkpoints.open.is_some()) {
+        return POLL_INTERVAL;
+    }
+    let schedules = cluster.jobs.values().filter_map(|job| job.checkpoints.schedule.as_ref());
+    let intervals = schedules.map(|schedule| match (schedule.every_steps, schedule.every_ms) {
+        (0, 0) => SCHEDULE_INTERVAL,
+        (0, ms) => Duration::from_millis(ms / 100).clamp(POLL_INTERVAL, SCHEDULE_INTERVAL),
+        _ => POLL_INTERVAL,
+    });
+    intervals.min().unwrap_or(IDLE_INTERVAL)
 }
 
 /// How long this leader has known of a job's checkpoints. Uses the local monotonic clock, so clock

@@ -28,6 +28,11 @@ impl<K: Ord> KeyedTasks<K> {
         self.running.get(key).is_some_and(|task| !task.is_finished())
     }
 
+    /// Returns true if any task is running.
+    pub(crate) fn is_any_busy(&self) -> bool {
+        self.running.values().any(|task| !task.is_finished())
+    }
+
     /// Spawns `work` unless a task with this key is already running.
     pub(crate) fn spawn(&mut self, key: K, work: impl Future<Output = ()> + Send + 'static) {
         while self.tasks.try_join_next().is_some() {}

@@ -323,6 +323,19 @@ impl Liveness {
         late.map(|node| (node.view.server, node.view.address.clone())).collect()
     }
 
+    /// Announces that the next check comes this much later than usual, which is then no pause.
+    pub fn postpone_check(&mut self, delay: Duration) {
+        self.checked += delay;
+    }
+
+    /// Returns the time until a live server becomes a suspect, unless it sends a heartbeat.
+    #[must_use]
+    pub fn until_suspicion(&self, cluster: &Cluster, timeouts: Timeouts, now: Instant) -> Duration {
+        let alive = cluster.nodes.values().filter(|node| node.view.alive);
+        let silence = alive.map(|node| self.time_since_heartbeat(node.view.server, now)).max();
+        timeouts.suspicion.saturating_sub(silence.unwrap_or_default())
+    }
+
     /// Returns true if this member is the leader, at least two servers are alive, and none of them
     /// has sent a heartbeat for half the failure timeout.
     #[must_use]

@@ -12,7 +12,6 @@ use downpour_core::id::list;
 use downpour_node::failpoint;
 use downpour_proto::v1;
 use parking_lot::Mutex;
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -23,6 +22,7 @@ use crate::leader::learners::{self, Limits};
 use crate::leader::liveness::{Liveness, Timeouts};
 use crate::leader::placer::Placer;
 use crate::leader::slow_servers::{self, Verdict};
+use crate::leader::wakeup::Wakeup;
 use crate::leader::{balance, propose};
 use crate::metrics::ClusterMetrics;
 use crate::raft::Handle;
@@ -32,6 +32,8 @@ use crate::state::moves::{self, Placement};
 
 /// Number of checks per failure timeout or session timeout, whichever is shorter.
 const CHECKS_PER_TIMEOUT: u32 = 15;
+/// The same while no server is late and nothing is committed.
+const IDLE_CHECKS_PER_TIMEOUT: u32 = 4;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Interval between load checks. Servers report every two seconds, and their reports lag.
@@ -102,8 +104,8 @@ pub async fn run(
     stop: CancellationToken,
 ) {
     let shorter = timeouts.failure.min(timeouts.session);
-    let mut checks = tokio::time::interval((shorter / CHECKS_PER_TIMEOUT).max(CHECK_INTERVAL_MIN));
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let interval = (shorter / CHECKS_PER_TIMEOUT).max(CHECK_INTERVAL_MIN);
+    let mut wakeup = Wakeup::new(handle.watch_status());
     let mut observed = None;
     let mut planned = None;
     let mut tried = BTreeMap::new();
@@ -112,20 +114,22 @@ pub async fn run(
     // Placements share a rate limit with operator requests, so they run in the background to avoid
     // delaying failure detection.
     let mut placing = KeyedTasks::new();
-    let mut commits = handle.watch_cluster();
     let mut transferring = false;
     let mut restores_checked = Instant::now();
     // The servers that are no longer slow, and wait for their shards.
     let mut recovered = Vec::new();
     loop {
-        // A commit may have ended a transfer, and the next one should not wait for a tick.
-        let commit = async {
-            tokio::time::sleep(CHECK_INTERVAL_MIN).await;
-            commits.changed().await
+        // A commit may have ended a transfer, and the next one should not wait.
+        let shortest = if transferring { CHECK_INTERVAL_MIN } else { interval };
+        let is_settled = planned.is_some() || !handle.status().is_leader();
+        let quiet = match is_settled && recovered.is_empty() && !placing.is_any_busy() {
+            true => liveness.lock().until_suspicion(&handle.cluster(), timeouts, Instant::now()),
+            false => Duration::ZERO,
         };
+        let longest = quiet.min(shorter / IDLE_CHECKS_PER_TIMEOUT).max(interval);
+        liveness.lock().postpone_check(longest - interval);
         tokio::select! {
-            _ = checks.tick() => {}
-            Ok(()) = commit, if transferring => {}
+            () = wakeup.next(shortest, longest) => {}
             () = stop.cancelled() => return,
         }
         let status = handle.status();

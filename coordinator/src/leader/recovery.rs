@@ -22,13 +22,13 @@ use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::convert::lifecycle::claim_records;
 use downpour_proto::v1;
 use parking_lot::Mutex;
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::leader::checkpointer::{Failure, open};
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::liveness::Liveness;
+use crate::leader::wakeup::{IDLE_INTERVAL, Wakeup};
 use crate::leader::{ownership, restore};
 use crate::raft::Handle;
 use crate::state::checkpoints::epoch_after;
@@ -75,15 +75,18 @@ pub async fn run(
     partial_rollback: bool,
     stop: CancellationToken,
 ) {
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut wakeup = Wakeup::new(handle.watch_status());
     // When this leader first saw each lost shard. A new leader restarts the wait.
     let mut since: BTreeMap<LostShard, Instant> = BTreeMap::new();
     let mut jobs = KeyedTasks::new();
     let last_errors = Arc::new(Mutex::new(BTreeMap::new()));
     loop {
+        // No commit announces the end of a wait, or the corrupt file of a rollback.
+        let is_idle = since.is_empty()
+            && handle.cluster().jobs.values().all(|job| job.view.requests.rollbacks.is_empty());
+        let longest = if is_idle { IDLE_INTERVAL } else { POLL_INTERVAL };
         tokio::select! {
-            _ = ticks.tick() => {}
+            () = wakeup.next(POLL_INTERVAL, longest) => {}
             () = stop.cancelled() => return,
         }
         if !handle.status().is_leader() {

@@ -11,13 +11,13 @@ use downpour_checkpoint::Error as StoreError;
 use downpour_checkpoint::name::CheckpointName;
 use downpour_checkpoint::repository::Repository;
 use downpour_checkpoint::store::Access;
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::leader::checkpointer::{newest_in_location, open};
 use crate::leader::keyed_tasks::KeyedTasks;
 use crate::leader::ownership::is_writer;
+use crate::leader::wakeup::{IDLE_INTERVAL, Wakeup};
 use crate::raft::Handle;
 use crate::state::Cluster;
 use crate::state::command::Body;
@@ -34,11 +34,12 @@ type PendingDeletions = BTreeMap<(String, String), Vec<CheckpointName>>;
 /// Deletes marked checkpoints whenever this member is the leader, until `stop` is canceled.
 pub async fn run(handle: Handle, stop: CancellationToken) {
     let mut tasks = KeyedTasks::new();
-    let mut ticks = tokio::time::interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut wakeup = Wakeup::new(handle.watch_status());
     loop {
+        let is_idle = handle.cluster().deletions.pending_deletion.is_empty();
+        let longest = if is_idle { IDLE_INTERVAL } else { POLL_INTERVAL };
         tokio::select! {
-            _ = ticks.tick() => {}
+            () = wakeup.next(POLL_INTERVAL, longest) => {}
             () = stop.cancelled() => return,
         }
         if !handle.status().is_leader() {

@@ -216,7 +216,7 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
         self.publish();
         while !self.removed {
             tokio::select! {
-                _ = ticks.tick() => {
+                _ = ticks.tick(), if self.needs_ticks() => {
                     if !self.tick() {
                         return Ok(());
                     }
@@ -244,6 +244,17 @@ impl<D: Disk, O: Outbox> Driver<D, O> {
              longer needed"
         );
         Ok(())
+    }
+
+    /// Returns false for the settled leader of a group of one, for which time changes nothing.
+    fn needs_ticks(&self) -> bool {
+        let election_ticks = self.options.election_ticks as u64;
+        self.node.raft.state != StateRole::Leader
+            || self.node.raft.prs().iter().len() > 1
+            || self.ticks_leading <= election_ticks
+            || self.ready_at.is_none()
+            || self.leaving.is_some()
+            || self.last_contact.values().any(|&at| self.ticks - at <= election_ticks)
     }
 
     /// Advances time by one tick. Returns false once this member has finished leaving.

@@ -9,10 +9,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::host::hosted::Hosted;
 use crate::host::server_state::ServerState;
+use crate::shard::state::is_bounded;
 use crate::storage::record::Push;
 
 /// Interval between checks for pending work.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// The same without a bounded table, when the only work is to forget old deletions.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause after each page, which takes about as long, so that requests get the shard and the CPU.
 const PAUSE: Duration = Duration::from_millis(1);
 /// Time after which a checkpoint stops waiting for evictions, and saves the remaining rows too.
@@ -20,6 +23,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs until the incarnation ends.
 pub(crate) async fn run(server: Arc<ServerState>) {
+    let mut views = server.views_changed.subscribe();
     loop {
         let all = server.sorted_replicas();
         let mut is_idle = true;
@@ -32,6 +36,10 @@ pub(crate) async fn run(server: Arc<ServerState>) {
         }
         if is_idle {
             sleep(INTERVAL).await;
+            views.mark_unchanged();
+            if !server.views().iter().any(|view| view.variables.iter().any(is_bounded)) {
+                _ = timeout(IDLE_INTERVAL, views.changed()).await;
+            }
         }
     }
 }

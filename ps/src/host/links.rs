@@ -12,8 +12,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::host::server_state::ServerState;
 
-/// How often a server looks whether it is marked slow.
-const MARK_INTERVAL: Duration = Duration::from_secs(1);
 const PING_INTERVAL: Duration = Duration::from_millis(100);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// A ping that takes this long has stalled. TCP resends a lost packet after at least 200 ms.
@@ -87,11 +85,12 @@ impl Links {
 /// Pings the other servers in turn while this one is marked slow. Once its shards have moved away,
 /// it has no other traffic that could show whether its link still loses packets.
 pub(crate) async fn ping_while_slow(host: Arc<ServerState>) {
+    let mut views = host.views_changed.subscribe();
     for turn in 0usize.. {
         let is_marked = host.peers.node(host.me).is_some_and(|node| node.slow);
         let peers = if is_marked { host.peers.healthy() } else { Vec::new() };
         let Some(index) = turn.checked_rem(peers.len()) else {
-            sleep(MARK_INTERVAL).await;
+            _ = views.changed().await;
             continue;
         };
         if let Some(has_stalled) = ping_stalls(&host, peers[index]).await {

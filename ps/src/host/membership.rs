@@ -204,6 +204,7 @@ async fn heartbeats(host: &Arc<ServerState>, interval: Duration) {
             biased;
             _ = beats.tick() => {}
             () = host.store_checks.finished.notified() => {}
+            () = host.loads.finished.notified() => reporter.hurry(),
         }
         let (reports, load) = reporter.due(host, Instant::now());
         let file_failures = if load.is_some() {
@@ -314,6 +315,7 @@ fn apply_event(host: &Arc<ServerState>, event: v1::WatchEvent) -> Result<(), Inv
     // Apply nodes first, because role changes need their addresses.
     for node in event.nodes {
         host.peers.on_node(NodeView::try_from(node)?);
+        host.announce_views();
     }
     let jobs = event.jobs.into_iter().map(JobView::try_from).collect::<Result<Vec<_>, _>>()?;
     if event.full {

@@ -34,6 +34,8 @@ pub(crate) struct Reporter {
     after: Option<ShardKey>,
     /// True if the server had no replicas at the previous heartbeat.
     was_empty: bool,
+    /// True if the next heartbeat has a report, however recent the last one is.
+    is_hurried: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -107,7 +109,13 @@ impl Reporter {
             stats: HashMap::new(),
             after: None,
             was_empty: true,
+            is_hurried: false,
         }
+    }
+
+    /// Makes the next report due at once.
+    pub(crate) fn hurry(&mut self) {
+        self.is_hurried = true;
     }
 
     /// Returns the shard and server reports if they are due, and nothing otherwise.
@@ -118,10 +126,11 @@ impl Reporter {
     ) -> (Vec<v1::ShardReport>, Option<v1::NodeLoad>) {
         // A drain is complete once the server reports that it is empty.
         let is_empty = server.is_empty();
-        let was_emptied = !std::mem::replace(&mut self.was_empty, is_empty) && is_empty;
-        if now - self.reported < INTERVAL && !(was_emptied && now > self.reported) {
+        self.is_hurried |= !std::mem::replace(&mut self.was_empty, is_empty) && is_empty;
+        if now - self.reported < INTERVAL && !(self.is_hurried && now > self.reported) {
             return (Vec::new(), None);
         }
+        self.is_hurried = false;
         let elapsed_s = (now - self.reported).as_secs_f64();
         self.reported = now;
         let mut primaries = server.all();
@@ -275,6 +284,10 @@ mod tests {
         let mut now = Instant::now();
         let mut reporter = Reporter::new(now, &server.process.metrics);
         assert_eq!(reporter.due(&server, now), (Vec::new(), None), "not due yet");
+        let mut hurried = Reporter::new(now, &server.process.metrics);
+        hurried.hurry();
+        let is_due = |ms| hurried.due(&server, now + Duration::from_millis(ms)).1.is_some();
+        assert_eq!([1, 2].map(is_due), [true, false]);
         let mut rates = |reporter: &mut Reporter| {
             now += INTERVAL;
             let (reports, load) = reporter.due(&server, now);

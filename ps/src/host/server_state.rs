@@ -23,11 +23,13 @@ use downpour_proto::v1;
 use downpour_proto::v1::{RetryReason, WorkKind};
 use foldhash::fast::FixedState;
 use parking_lot::RwLock;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::{info, warn};
 
 use crate::config::Config;
+use crate::host::activity::Activity;
 use crate::host::cache::Cache;
 use crate::host::checkpoint::checks::StoreChecks;
 use crate::host::checkpoint::failures::FileFailures;
@@ -88,6 +90,10 @@ pub(crate) struct ServerState {
     /// The last round reported by each job's shard 0.
     pub(crate) rounds: RoundCache,
     pub(crate) traced: TracedWork,
+    /// Notes each request, and each change of a shard.
+    pub(crate) activity: Activity,
+    /// Signals each new view of a job or a node.
+    pub(crate) views_changed: watch::Sender<()>,
     /// Canceled when this incarnation ends. Canceling it ends the incarnation.
     pub(crate) token: CancellationToken,
     /// The hosted replicas, looked up for each request part. Keys are few and come from the
@@ -121,6 +127,8 @@ impl ServerState {
             nonfinite: NonFinitePushes::default(),
             rounds: RoundCache::default(),
             traced: TracedWork::default(),
+            activity: Activity::default(),
+            views_changed: watch::Sender::new(()),
             token,
             shards: DashMap::default(),
             jobs: RwLock::default(),
@@ -294,6 +302,13 @@ impl ServerState {
                 self.create(key, &view, route);
             }
         }
+        self.announce_views();
+    }
+
+    /// Wakes the tasks that wait for a new view.
+    pub(crate) fn announce_views(&self) {
+        self.views_changed.send_replace(());
+        self.activity.note();
     }
 
     /// Applies a backup's removal once its grace period has expired.
@@ -363,6 +378,9 @@ impl ServerState {
         if let Some(hosted) = self.hosted(key) {
             self.with(&hosted, |_| ());
         }
+        if !self.loads.in_progress.iter().any(|load| load.0.job == key.job) {
+            self.loads.finished.notify_one();
+        }
     }
 
     fn create(self: &Arc<Self>, key: ShardKey, view: &Arc<JobView>, route: &ShardRoute) {
@@ -411,6 +429,7 @@ impl ServerState {
         };
         let epoch = shard.epoch();
         drop(shard);
+        self.activity.note();
         if effects.skipped_elements > 0 {
             self.process.metrics.not_stored_elements.inc_by(effects.skipped_elements);
         }

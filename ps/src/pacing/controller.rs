@@ -156,6 +156,11 @@ impl Controller {
         self.idle
     }
 
+    /// Returns true if samples without requests would still change the controller.
+    pub(crate) fn remembers_requests(&self) -> bool {
+        self.training_s > 0.0
+    }
+
     /// Returns the share of its speed that training has recently lost, from 0 to 1.
     pub(crate) fn slowdown(&self) -> f64 {
         self.slowdown
@@ -170,6 +175,11 @@ impl Controller {
     fn active(&self, now: Instant) -> impl Iterator<Item = Policy> {
         let queues = Priority::ALL.into_iter().zip(self.queues);
         queues.filter(move |(_, queue)| queue.active_until > now).map(|(one, _)| policy(one))
+    }
+
+    /// Makes the next sample start now. One that spans an idle time would give a wrong baseline.
+    pub(crate) fn restart(&mut self, now: Instant, requests: Requests) {
+        self.sampled = (now, requests);
     }
 
     /// Adjusts the budget to the requests since the last sample. Call this about every 100 ms.

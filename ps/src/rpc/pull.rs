@@ -51,6 +51,7 @@ pub(crate) async fn serve(
     request: v1::PullRequest,
     out: &mut BytesMut,
 ) -> Result<v1::PullResponse, Status> {
+    host.inspect(|host| host.activity.note());
     let span = Span::server(&request.traceparent, "downpour.v1.Shard/Pull");
     if span.is_recorded() {
         host.inspect(|host| host.name_job(&span, JobId(request.job)));

@@ -832,7 +832,8 @@ fn shared(variable: &Variable) -> Arc<Variable> {
     SHARED.intern(salt(&variable.spec.name), variable)
 }
 
-fn is_bounded(variable: &Variable) -> bool {
+/// Returns true if rows of the variable may expire or be evicted for its budget.
+pub(crate) fn is_bounded(variable: &Variable) -> bool {
     variable.spec.row_budget().is_some() || variable.spec.storage().expire_after.is_some()
 }
 

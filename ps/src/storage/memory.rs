@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
 
@@ -56,6 +57,7 @@ pub(crate) struct Memory {
     /// The last sample of the bytes outside slabs that the system cannot take back.
     pinned: AtomicU64,
     rejected: Mutex<RejectedKeys>,
+    has_rejected: Notify,
 }
 
 /// The keys rejected since the last report.
@@ -80,6 +82,7 @@ impl Memory {
             other: AtomicU64::new(0),
             pinned: AtomicU64::new(0),
             rejected: Mutex::default(),
+            has_rejected: Notify::new(),
         };
         if memory.is_limited() {
             memory.sample(resident_bytes()?);
@@ -143,6 +146,7 @@ impl Memory {
         rejected.keys += keys;
         if rejected.examples.len() < EXAMPLES_MAX {
             rejected.examples.push(example());
+            self.has_rejected.notify_one();
         }
     }
 
@@ -152,7 +156,10 @@ impl Memory {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let now = ticks.tick().await;
+            if !self.is_limited() && self.rejected.lock().keys == 0 {
+                self.has_rejected.notified().await;
+            }
+            ticks.tick().await;
             if self.is_limited() {
                 match resident_bytes() {
                     Ok(resident) => self.sample(resident),
@@ -162,7 +169,7 @@ impl Memory {
                     ),
                 }
             }
-            if let Some(RejectedKeys { keys, examples, .. }) = self.report_due(now) {
+            if let Some(RejectedKeys { keys, examples, .. }) = self.report_due(Instant::now()) {
                 warn!(
                     keys,
                     examples = examples.join(", "),

@@ -11,6 +11,8 @@ use crate::{Coordinators, Error, RejectionKind};
 
 /// The interval between polls of a checkpoint's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The first such interval, which doubles. A small job is saved in about this time.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Extra time for a coordinator to read manifests and check files. A long chain in a bucket takes
 /// several hundred requests.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -267,7 +269,10 @@ impl Coordinators {
     ) -> Result<v1::EndedCheckpoint, Error> {
         let mut deadline = Instant::now() + timeout;
         let mut stored = 0;
+        let mut interval = FIRST_POLL_INTERVAL;
         loop {
+            sleep(interval).await;
+            interval = POLL_INTERVAL.min(2 * interval);
             let (checkpoints, current) = self.checkpoints(job).await?;
             progress(&current);
             if current.shards > stored {
@@ -285,7 +290,6 @@ impl Coordinators {
                 let what = "wait for a checkpoint";
                 return Err(Error::Deadline { what, timeout, last });
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -7,7 +7,7 @@ use downpour_checkpoint::manifest::Manifest;
 use downpour_checkpoint::repository::Repository;
 use downpour_core::cluster::checkpoint::RestoreSpec;
 use downpour_core::id::{JobId, PrimaryEpoch};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::{Notify, OnceCell, Semaphore};
 
 use crate::host::hosted::ShardKey;
 
@@ -25,6 +25,8 @@ pub(super) type Source = OnceCell<(Repository, Arc<[Manifest]>)>;
 pub(crate) struct Loads {
     /// The shards that have a load task, with the epoch that they are loaded for.
     pub(crate) in_progress: DashSet<(ShardKey, PrimaryEpoch)>,
+    /// Notified when the last of a job has succeeded. Workers wait for the server to report that.
+    pub(crate) finished: Notify,
     pub(super) all: Semaphore,
     locations: DashMap<String, Arc<Semaphore>>,
     sources: DashMap<(JobId, String, String), Weak<Source>>,
@@ -34,6 +36,7 @@ impl Loads {
     pub(crate) fn new() -> Self {
         Loads {
             in_progress: DashSet::new(),
+            finished: Notify::new(),
             all: Semaphore::new(LOADS_MAX),
             locations: DashMap::new(),
             sources: DashMap::new(),

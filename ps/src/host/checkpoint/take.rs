@@ -30,8 +30,8 @@ use downpour_core::id::{JobId, Lsn, PrimaryEpoch};
 use downpour_node::trace::Span;
 use downpour_proto::transport::threads;
 use downpour_proto::v1::{self, WorkKind};
-use futures::StreamExt as _;
 use futures::stream::{self, FuturesUnordered};
+use futures::{Stream, StreamExt as _};
 use tokio::sync::watch;
 use tonic::Status;
 use tracing::{info, warn};
@@ -44,7 +44,7 @@ use crate::shard::Role;
 use crate::storage::disk::Fetch;
 use crate::storage::snapshot::SnapshotId;
 
-/// Interval between checks for new checkpoint requests.
+/// Interval between checks for what no view announces, such as a finished promotion.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed save.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -63,6 +63,9 @@ const SMALL_CONCURRENCY: usize = 32;
 const SAVE_BYTES_MAX: u64 = 16 << 20;
 /// Time without progress in the store after which a snapshot that delays pushes is abandoned.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest time for which a saved shard waits for others, with which it shares a commit.
+const REPORT_DELAY: Duration = Duration::from_millis(100);
+const REPORTED_SHARDS_MAX: usize = 1024;
 /// Timeout per coordinator for reporting saved shards.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -79,8 +82,7 @@ type Part = (ShardKey, PrimaryEpoch, String);
 pub(crate) async fn run(server: Arc<ServerState>) {
     let mut saving = FuturesUnordered::new();
     let mut busy = BTreeSet::new();
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut views = server.views_changed.subscribe();
     loop {
         for view in server.views() {
             if let Some(spec) = active_checkpoint(&view)
@@ -93,7 +95,7 @@ pub(crate) async fn run(server: Arc<ServerState>) {
             Some(saved) = saving.next() => {
                 busy.remove(&saved);
             }
-            _ = ticker.tick() => {}
+            _ = views.changed() => {}
         }
     }
 }
@@ -113,6 +115,7 @@ fn has_ended(server: &ServerState, job: JobId, checkpoint: &str) -> bool {
 /// Saves this server's primaries of a job for as long as it has an active checkpoint at `uri`.
 async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, String) {
     let mut done: HashSet<Part> = HashSet::new();
+    let mut views = server.views_changed.subscribe();
     while let Some(view) = server.view(job)
         && let Some(spec) = active_checkpoint(&view).filter(|spec| spec.uri == uri)
     {
@@ -137,7 +140,7 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
             due.retain(|hosted| !is_stored(hosted));
         }
         let Some(first) = due.first() else {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
             continue;
         };
         // Probe the store before any snapshot is taken. A store that has never worked for this
@@ -159,26 +162,66 @@ async fn save_job(server: Arc<ServerState>, job: JobId, uri: String) -> (JobId, 
             let saved = save(&server, &hosted, &view, (spec, &repository), part.1, &span).await;
             (span.check(saved), part)
         });
-        let mut saves = pin!(stream::iter(saves).buffer_unordered(concurrency));
-        let mut pause = POLL_INTERVAL;
-        while let Some((saved, part)) = saves.next().await {
-            let Err(error) = saved else {
-                server.file_failures.clear(part.0, &part.2);
-                done.insert(part);
-                continue;
-            };
-            if !has_ended(&server, job, &part.2) {
-                let severity = match error.is::<OpenRound>() {
-                    true => Severity::Permanent,
-                    false => Severity::of(&error, Error::is_refusal),
-                };
-                failed(&server, part, &error, severity);
-                pause = RETRY_DELAY;
+        let saves = stream::iter(saves).buffer_unordered(concurrency);
+        let mut has_failed = false;
+        for (part, is_stored) in report_all(&server, job, &spec.checkpoint, saves).await {
+            match is_stored {
+                true => _ = done.insert(part),
+                false => has_failed |= !has_ended(&server, job, &part.2),
             }
         }
-        tokio::time::sleep(pause).await;
+        if has_failed {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
     (job, uri)
+}
+
+/// Reports the shards of `saves` in batches, while the others are being saved. Records each
+/// failure, and returns whether each part is stored.
+async fn report_all(
+    server: &ServerState,
+    job: JobId,
+    checkpoint: &str,
+    saves: impl Stream<Item = (anyhow::Result<v1::ShardSaved>, Part)>,
+) -> Vec<(Part, bool)> {
+    let (sender, receiver) = futures::channel::mpsc::unbounded();
+    let reporting = async {
+        let batches =
+            tokio_stream::StreamExt::chunks_timeout(receiver, REPORTED_SHARDS_MAX, REPORT_DELAY);
+        let mut batches = pin!(batches);
+        let mut parts = Vec::new();
+        while let Some(batch) = batches.next().await {
+            let batch: Vec<(anyhow::Result<v1::ShardSaved>, Part)> = batch;
+            let saved = batch.iter().filter_map(|(saved, _)| saved.as_ref().ok().cloned());
+            let reported = match Vec::from_iter(saved) {
+                saved if saved.is_empty() => Ok(Vec::new()),
+                saved => report(server, job, checkpoint, saved).await,
+            };
+            for (saved, part) in batch {
+                let stored = saved.and_then(|_| match &reported {
+                    Ok(_) => Ok(()),
+                    Err(status) => Err(status.clone())
+                        .context("cannot report the saved shard to the coordinator"),
+                });
+                match &stored {
+                    Ok(()) => server.file_failures.clear(part.0, checkpoint),
+                    Err(_) if has_ended(server, job, checkpoint) => {}
+                    Err(error) => failed(server, part.clone(), error, severity(error)),
+                }
+                parts.push((part, stored.is_ok()));
+            }
+        }
+        parts
+    };
+    futures::join!(saves.map(Ok).forward(sender), reporting).1
+}
+
+fn severity(error: &anyhow::Error) -> Severity {
+    match error.is::<OpenRound>() {
+        true => Severity::Permanent,
+        false => Severity::of(error, Error::is_refusal),
+    }
 }
 
 /// Returns how many shards of these sizes to save at a time. Their buffers get half of the `free`
@@ -210,6 +253,7 @@ fn primaries(server: &ServerState, view: &JobView) -> Vec<Arc<Hosted>> {
     primaries
 }
 
+/// Stores a shard's file, and waits until it may be reported.
 async fn save(
     server: &Arc<ServerState>,
     hosted: &Arc<Hosted>,
@@ -217,7 +261,7 @@ async fn save(
     (spec, repository): (&CheckpointSpec, &Repository),
     epoch: PrimaryEpoch,
     span: &Span,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<v1::ShardSaved> {
     let started = Instant::now();
     let shard = hosted.key.shard;
     let entry = store(server, hosted, view, (spec, repository), epoch, span).await?;
@@ -238,11 +282,9 @@ async fn save(
         rows,
         blocks,
     };
-    let reported = report(server, hosted.key.job, &spec.checkpoint, vec![saved]).await;
-    reported.context("cannot report the saved shard to the coordinator")?;
     info!(job = %hosted.key.job, %shard, checkpoint = spec.checkpoint, %lsn, bytes, rows,
         seconds = started.elapsed().as_secs_f64(), "saved shard to checkpoint");
-    Ok(())
+    Ok(saved)
 }
 
 /// Saves those of the checkpoint's attachments that the location lacks. Only a full checkpoint
@@ -350,8 +392,9 @@ async fn write_file(
     let read_span = span.child("read snapshot");
     let snapshot = guard.1;
     let barrier = spec.barrier;
-    let counted = Arc::clone(hosted);
-    let read_batch = |writer: ShardWriter| {
+    // The first batch counts the rows, so a small shard needs only one turn on a blocking thread.
+    let read_batch = |started: Option<ShardWriter>| {
+        let owner = owner.clone();
         let hosted = Arc::clone(hosted);
         let server = Arc::clone(server);
         let name = name.clone();
@@ -359,12 +402,12 @@ async fn write_file(
             let stopped =
                 || server.token.is_cancelled() || has_ended(&server, hosted.key.job, name.as_str());
             let pace = |took, bytes| pace(&server, &hosted, barrier, took, bytes);
+            let writer = started.unwrap_or_else(|| writer(&hosted, snapshot, owner));
             read(&hosted, snapshot, writer, pace, stopped)
         });
         async { reading.await.context("cannot read the shard")? }
     };
-    let writer = threads::blocking(move || writer(&counted, snapshot, owner)).await;
-    let mut batch = read_batch(writer.context("cannot count the shard's rows")?).await?;
+    let mut batch = read_batch(None).await?;
     let entry = batch.writer.entry().context("the snapshot has no header")?;
     let entry = ShardEntry { attempt, ..entry.clone() };
     if entry.bytes > bytes_max {
@@ -379,7 +422,7 @@ async fn write_file(
         let reading = (guard, read_span);
         while !batch.is_last {
             unless_stalled(hosted, STALL_TIMEOUT, upload.write(batch.extents)).await?;
-            batch = read_batch(batch.writer).await?;
+            batch = read_batch(Some(batch.writer)).await?;
         }
         drop(reading);
         anyhow::Ok(upload.write(batch.extents).await?)

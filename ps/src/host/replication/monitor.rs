@@ -16,6 +16,8 @@ use crate::shard::{ReplicaProgress, Role, Shard};
 const TICK: Duration = Duration::from_millis(100);
 /// Number of ticks between gauge updates.
 const GAUGE_TICKS: u32 = 10;
+/// The longest sleep of an idle server's monitor. Only the gauges may change meanwhile.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Learners are dropped once the retained log uses `1 / N` of its limit.
 const DROP_LEARNER_LOG_FRACTION: usize = 2;
 
@@ -29,33 +31,44 @@ type Stalls = HashMap<(ShardKey, ServerRef), (Lsn, Instant)>;
 pub(crate) async fn run(host: Arc<ServerState>) {
     let mut stalls = Stalls::new();
     let check_interval = Duration::from_millis(host.process.config.check_interval_ms);
-    let check_ticks = check_interval.div_duration_f64(TICK).ceil() as u32;
+    let check_ticks = check_interval.div_duration_f64(TICK).ceil() as u64;
+    let started = Instant::now();
+    let mut checked = 0;
     let mut ticker = tokio::time::interval(TICK);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for tick in 0u32.. {
         ticker.tick().await;
-        host.process.pacer.sample();
+        let has_requests = host.process.pacer.sample();
         // Spread the checks over ticks, because sampling all shards at once takes 100 ms.
-        let check_due = |shard: ShardId| (tick + shard.0).checked_rem(check_ticks) == Some(0);
-        check_replicas(&host, &mut stalls, check_due);
+        let now = started.elapsed().div_duration_f64(TICK) as u64;
+        let before = std::mem::replace(&mut checked, now);
+        let period = |at: u64, shard: ShardId| (at + u64::from(shard.0)).checked_div(check_ticks);
+        let check_due = |shard| period(before, shard) != period(now, shard);
+        let is_waiting = check_replicas(&host, &mut stalls, check_due);
         if let Some(disk) = &host.process.disk {
             host.process.metrics.disk.update(disk);
         }
         if tick.is_multiple_of(GAUGE_TICKS) {
             Gauges::of(&host).set(&host.process.metrics);
+            if !has_requests && !is_waiting {
+                _ = tokio::time::timeout(IDLE_INTERVAL, host.activity.wait()).await;
+                host.process.pacer.restart();
+            }
         }
     }
 }
 
+/// Returns true if a shard waits for a replica or a deadline, and so needs the next tick.
 fn check_replicas(
     host: &Arc<ServerState>,
     stalls: &mut Stalls,
     check_due: impl Fn(ShardId) -> bool,
-) {
+) -> bool {
     let timeout = Duration::from_millis(host.process.config.backup_timeout_ms);
     let now = Instant::now();
     let mut seen = Stalls::new();
     let log_is_large = host.log_exceeds_fraction(DROP_LEARNER_LOG_FRACTION);
+    let mut is_waiting = log_is_large;
     for hosted in host.all() {
         host.expire_removal_grace(&hosted);
         // Pulls, snapshots and compaction find damage too, but only `with` acts on it.
@@ -70,6 +83,7 @@ fn check_replicas(
             let lagging = lagging(&shard, |replica| host.peers.marked_dead(replica));
             (lagging, replicas_with_stale_commit(&shard), shard.retiring())
         };
+        is_waiting |= retiring.is_some() || !behind.is_empty() || hosted.removed_at.get().is_some();
         if let Some(replica) = retiring {
             host.remove_replica(&hosted, replica);
         }
@@ -82,6 +96,7 @@ fn check_replicas(
         }
         for (replica, acked, overdue) in lagging {
             let gone = host.stream(replica).gone();
+            is_waiting |= gone || overdue;
             let name = (hosted.key, replica);
             let since = match stalls.get(&name) {
                 Some((position, since)) if *position == acked => *since,
@@ -108,6 +123,7 @@ fn check_replicas(
         }
     }
     *stalls = seen;
+    is_waiting
 }
 
 /// Returns each fenced backup and learner with its acknowledged LSN and whether it is overdue.

@@ -182,6 +182,7 @@ impl ReplicationStream {
                 host.peers.replaced(self.peer) || ended.code() == Code::FailedPrecondition;
             if (refused_too_long || replaced) && !self.gone.swap(true, Ordering::AcqRel) {
                 info!(peer = %self.peer, status = %ended.message(), "peer is gone");
+                host.activity.note();
             }
             // Also stop for a peer that is marked dead: if its name no longer resolves, connections
             // are never refused.
