@@ -435,7 +435,7 @@ class Job:
         skip_nonfinite: bool,
     ) -> list[_Floats]: ...
     def lookup(
-        self, requests: Sequence[_Request], trains: bool, exact: bool
+        self, requests: Sequence[_Request], trains: bool, exact: bool, ahead: Sequence[_Request]
     ) -> list[tuple[_Keys, list[int], _Floats, _Positions]]: ...
     def push(
         self,

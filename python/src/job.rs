@@ -194,16 +194,19 @@ impl Job {
         Ok(dense_arrays(py, Some(values)))
     }
 
-    /// Returns the keys, row counts, rows and positions for each request.
+    /// Returns the keys, row counts, rows and positions for each request. Also pulls `ahead`.
     fn lookup<'py>(
         &self,
         py: Python<'py>,
         requests: Vec<RequestIn<'py>>,
         trains: bool,
         exact: bool,
+        ahead: Vec<RequestIn<'py>>,
     ) -> PyResult<Vec<LookupResult<'py>>> {
         let groups = Vec::from_iter(requests.iter().map(to_lookups));
+        let ahead = Vec::from_iter(ahead.iter().flat_map(to_lookups));
         let found = self.with_state(py, move |_, state| {
+            state.pull_ahead(&ahead)?;
             if exact { state.lookup_exact(&groups) } else { state.lookup(&groups, trains) }
         })?;
         Ok(found.into_iter().map(|found| to_result(py, found)).collect())

@@ -364,7 +364,7 @@ class AttachedModel:
         self._whole_tables.forget()
 
     def lookup(
-        self, module: EmbeddingModule, requests: Sequence[Request], argument: str
+        self, module: EmbeddingModule, requests: Sequence[Request], argument: str, ids: object
     ) -> list[Found]:
         for request in requests:
             self.session.key_kinds.check_all(*request, argument)
@@ -374,7 +374,7 @@ class AttachedModel:
         evaluates = not (trains or module.training or self.module.training)
         with _torch_private.ignoring_subclasses():
             like = module.first_parameter.detach()
-        results = self.step.lookup(requests, trains, evaluates, like.device)
+        results = self.step.lookup(requests, ids, trains, evaluates, like.device)
         is_undecided = records and not module.training
         self.eval_mode.latest = PossibleStep(self.eval_mode, module) if is_undecided else None
         note_backward = (self.eval_mode.latest or self.step).note_backward
@@ -717,6 +717,7 @@ def _before_forward(module: nn.Module, _: object) -> None:
 def _choose_weights(module: nn.Module, args: tuple[object, ...]) -> None:
     if (model := _models.get(id(module))) is not None and model.is_step(module):
         model.step.resume_training()
+        model.step.next_lookups.begin_pass(args)
         if model.first_call is None:
             model.first_call = args
     elif not module.training:

@@ -30,6 +30,7 @@ from downpour._training._computation import Computation, ComputationLog
 from downpour._training._item_set import SharedItems
 from downpour._training._late_push import Gradients, RowUpdate, read_rows
 from downpour._training._mirror import Mirror
+from downpour._training._next_lookups import NextLookups
 from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
 from downpour._training._variables import Variable
@@ -110,6 +111,7 @@ class Step:
         #: Whether changes of the buffers may come from a forward pass of the current step.
         self._has_forward_begun = False
         self._passes = ComputationLog()
+        self.next_lookups = NextLookups()
         #: The engine's last word on whether the next step must be dropped.
         self._is_void = False
         #: The variables that a step has reported as frozen since the last loop started.
@@ -345,9 +347,17 @@ class Step:
             self._has_forward_begun = records
 
     def lookup(
-        self, requests: Sequence[Request], trains: bool, evaluates: bool, device: torch.device
+        self,
+        requests: Sequence[Request],
+        ids: object,
+        trains: bool,
+        evaluates: bool,
+        device: torch.device,
     ) -> list[Selection]:
-        """Takes the rows from those of the batch, or else from the engine in one round trip."""
+        """Takes the rows from those of the batch, or else from the engine in one round trip.
+
+        `ids` is the input of a module that has one table.
+        """
         native = self.require_job()
         native.check_process()
         if trains:
@@ -366,8 +376,10 @@ class Step:
                 if rows is not None and (found := rows.select(request, dim)) is not None:
                     selections.append(found)
             if len(selections) < len(requests):
+                predicts = trains and self._batch_rows is None and ids is not None
+                ahead = self.next_lookups.after(requests[0], ids) if predicts else []
                 try:
-                    selections = pull_rows(native, requests, trains, exact, device)
+                    selections = pull_rows(native, requests, trains, exact, device, ahead)
                 except ClusterError:
                     self._session.training.is_interrupted |= trains
                     raise
@@ -601,6 +613,7 @@ class Step:
         self._step_values = {}
         self._batch_rows = None
         self._has_forward_begun = False
+        self.next_lookups.begin_pass()
         self._samples.clear()
         if self._abandoned_samples:
             self._abandoned_samples = Counter()
@@ -631,11 +644,11 @@ class Step:
                 del self._possible_codes[name]
             elif request and rows in self._tables.expected and native.steps_differ_from_model():
                 own = Request.of(name, dict(request.by_table())[name], request.padding)
-                [(_, _, exact, _)] = native.lookup([own], False, True)
+                [(_, _, exact, _)] = native.lookup([own], False, True, [])
                 if not np.array_equal(exact, exact.round()):
                     del self._possible_codes[name]
                     continue
-                [(_, _, rounded, _)] = native.lookup([own], False, False)
+                [(_, _, rounded, _)] = native.lookup([own], False, False, [])
                 if not np.array_equal(exact, rounded):
                     raise UsageError(
                         f"table {name!r} has whole numbers and gets no gradient, but compression "

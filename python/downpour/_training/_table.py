@@ -169,7 +169,7 @@ class Table:
         request = Request.of(self.name, keys.ravel())
         native = self._session.native
         [(_, _, rows, positions)] = native.lookup(
-            [request], False, native.steps_differ_from_model()
+            [request], False, native.steps_differ_from_model(), []
         )
         return rows.reshape(-1, self.dim)[positions].reshape(*keys.shape, self.dim)
 

@@ -181,7 +181,8 @@ class _SingleTable(EmbeddingModule):
     def find(self, input: Ids) -> Found:
         """Looks up IDs of any shape. The positions have the same shape."""
         keys = to_keys(input, self.name, "input")
-        [found] = self._lookup([Request.of(self.name, flatten(keys), self.padding_key)], "input")
+        request = Request.of(self.name, flatten(keys), self.padding_key)
+        [found] = self._lookup([request], "input", input)
         if is_transposed(keys):
             return found._replace(positions=found.positions.view(keys.T.shape).t())
         return found._replace(positions=found.positions.view(keys.shape))
@@ -350,7 +351,7 @@ class EmbeddingBag(_SingleTable):
             if self.mode != "sum":
                 raise ValueError(f"per_sample_weights requires mode='sum', not {self.mode!r}")
         request = Request.of(self.name, keys.ravel(), self.padding_key)
-        [found] = self._lookup([request], "input")
+        [found] = self._lookup([request], "input", input)
         self._count_samples(len(starts))
         return pool(found, starts, self.mode, None if weights is None else weights.flatten())
 

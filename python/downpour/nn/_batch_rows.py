@@ -137,9 +137,10 @@ def pull_rows(
     trains: bool,
     exact: bool,
     device: torch.device,
+    ahead: Sequence[Request],
 ) -> list[Selection]:
-    """Gets the rows that have not come with a batch, in one round trip."""
-    results = native.lookup(requests, trains, exact)
+    """Gets the rows that have not come with a batch, in one round trip with those of `ahead`."""
+    results = native.lookup(requests, trains, exact, ahead)
     values: list[Tensor] = []
     positions: list[Tensor] = []
     upload = Upload()

@@ -501,9 +501,12 @@ class RowSource(Protocol):
         """Whether the rows have a checkpoint, or get one when the job is closed."""
 
     def lookup(
-        self, module: "EmbeddingModule", requests: Sequence[Request], argument: str
+        self, module: "EmbeddingModule", requests: Sequence[Request], argument: str, ids: object
     ) -> list[Found]:
-        """Fetches the rows of all requests in one round trip. A table may appear only once."""
+        """Fetches the rows of all requests in one round trip. A table may appear only once.
+
+        `ids` is the input of a module that has one table.
+        """
 
     def read_rows(self, module: "EmbeddingModule", ids: RowIds) -> Tensor:
         """Returns `[len(ids), dim]` rows of the job's model, which the caller must not change."""
@@ -671,8 +674,10 @@ class EmbeddingModule(nn.Module):
             )
         return self.row_source
 
-    def _lookup(self, requests: Sequence[Request], argument: str) -> list[Found]:
-        return self.require_source().lookup(self, requests, argument)
+    def _lookup(
+        self, requests: Sequence[Request], argument: str, ids: object = None
+    ) -> list[Found]:
+        return self.require_source().lookup(self, requests, argument, ids)
 
     def read_rows(self, ids: RowIds) -> Tensor:
         """Returns rows of a converted table on the CPU, which the caller must not change."""

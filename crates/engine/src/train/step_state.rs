@@ -4,6 +4,8 @@
 //! [`StepState::lookup`] serves the model while it computes, and [`StepState::push`] returns the
 //! gradients. [`Backlog`] decides which batches they belong to.
 
+mod lookups;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,6 +17,7 @@ use downpour_core::protocol::progress::JobProgress;
 use downpour_core::protocol::roster::Presence;
 use downpour_core::protocol::task_queue::RunKey;
 
+pub use self::lookups::{Found, Lookup};
 use super::backlog::{Backlog, Fingerprints, Undeclared};
 use super::metrics_log::MetricsLogger;
 use super::parameters::Parameters;
@@ -22,25 +25,13 @@ use super::rounds::{Member, divisor};
 use super::unpushed::Unpushed;
 use super::wakeup::Wakeup;
 use super::{DeferredPush, Event, ManualLoop, OnNonFinite, Sharing, Step, Steps, TrainBuilder};
-use crate::batch::{PADDING_KEY, RowCache, Selection, TableGradient};
+use crate::batch::{PADDING_KEY, RowCache, TableGradient};
 use crate::job::Job;
-use crate::spec::TableHandle;
 use crate::tasks::Tasks;
 use crate::{Error, Result};
 
 /// The row-major values of each dense variable, in the order given to [`StepState::new`].
 pub type DenseValues = Vec<Vec<f32>>;
-
-/// The keys that a model needs from one table.
-#[derive(Debug)]
-pub struct Lookup {
-    /// The name of the table.
-    pub table: String,
-    /// The keys, which may repeat.
-    pub keys: Vec<u64>,
-    /// A key that has no row, and stands for zeros.
-    pub padding: Option<u64>,
-}
 
 /// What the model has done since the last call of [`StepState::receive`] or [`StepState::push`].
 #[derive(Debug, Default)]
@@ -53,17 +44,6 @@ pub struct Computation {
     pub has_gradients: bool,
     /// The lookups that have got those gradients, if the batch came with `checks_lookups`.
     pub lookups: Vec<Lookup>,
-}
-
-/// The rows for a group of [`Lookup`]s, whose tables have the same dimension.
-#[derive(Default)]
-pub struct Found {
-    /// The distinct keys of each lookup in turn, and their rows.
-    pub selection: Selection,
-    /// The number of selected rows for each lookup.
-    pub counts: Vec<usize>,
-    /// The row of each requested key. Padding points to a row of zeros after the others.
-    pub positions: Vec<u32>,
 }
 
 /// The batches that a push covers.
@@ -691,79 +671,6 @@ impl StepState {
     /// Fails as [`Job::dense_values`] does.
     pub fn pull_dense(&self) -> Result<DenseValues> {
         Ok(self.job.dense_values(&self.dense)?.into_iter().map(|(_, values)| values).collect())
-    }
-
-    /// Pulls the rows that are not cached, in one round trip. A table may appear once. The new rows
-    /// stay in the cache only if the lookup is part of a training step.
-    ///
-    /// # Errors
-    /// Fails if a table does not exist, or as [`Job::pull`] does.
-    pub fn lookup(&mut self, groups: &[Vec<Lookup>], trains: bool) -> Result<Vec<Found>> {
-        let mut located = Vec::new();
-        for Lookup { table, keys, padding } in groups.iter().flatten() {
-            if !self.rows.contains_key(table) {
-                self.rows.insert(table.clone(), RowCache::new(self.job.existing_table(table)?));
-            }
-            let cache = &self.rows[table];
-            located.push((cache.table().clone(), cache.locate(keys, *padding)));
-        }
-        let wanted = located.iter().map(|(table, (_, missing))| (table, missing.as_slice()));
-        let wanted: Vec<(&TableHandle, &[u64])> = wanted.collect();
-        let pulled = match &self.step {
-            _ if wanted.iter().all(|(_, keys)| keys.is_empty()) => vec![Vec::new(); wanted.len()],
-            _ if trains && !self.backlog.is_running() => self.manual()?.pull(&wanted)?,
-            Some(step) if trains => self.job.pull_during(step, &wanted)?,
-            _ => self.job.wait_for_pushes().and_then(|()| self.job.pull(&wanted))?,
-        };
-        let manual = self.manual.as_ref().map(|manual| &manual.context);
-        if let Some(context) = self.step.as_ref().map(Step::context).or(manual).filter(|_| trains) {
-            for (lookup, (table, (positions, _))) in groups.iter().flatten().zip(&located) {
-                // A loader's step has counted the keys of its batch.
-                let cached = self.rows[&lookup.table].count();
-                let counted = if self.step.is_some() { cached as u32 } else { 0 };
-                let new = lookup.keys.iter().zip(positions).filter(|(_, at)| **at >= counted);
-                context.pulled_rows.lock().count(table.id(), new.map(|(key, _)| key));
-            }
-        }
-        let mut results = located.into_iter().zip(pulled);
-        let select = |group: &Vec<Lookup>| {
-            let mut found = Found::default();
-            let mut all = Vec::new();
-            let mut dim = 0;
-            for ((table, (mut positions, missing)), values) in results.by_ref().take(group.len()) {
-                let Some(cache) = self.rows.get_mut(table.name()) else { continue };
-                let cached = cache.count();
-                let selected = found.selection.keys.len();
-                cache.extend(&missing, &values);
-                cache.select(&mut positions, &mut found.selection);
-                if !trains {
-                    cache.truncate(cached);
-                }
-                found.counts.push(found.selection.keys.len() - selected);
-                all.append(&mut positions);
-                dim = table.dim() as usize;
-            }
-            let zeros = found.selection.keys.len();
-            if all.contains(&RowCache::PADDING) {
-                found.selection.values.resize((zeros + 1) * dim, 0.0);
-            }
-            // The position of padding is larger than any other.
-            found.positions = all.into_iter().map(|at| at.min(zeros as u32)).collect();
-            found
-        };
-        Ok(groups.iter().map(select).collect())
-    }
-
-    /// Like [`StepState::lookup`] for an evaluation, but ignores the step's rows, which may
-    /// [differ from the model's](Job::steps_differ_from_model).
-    ///
-    /// # Errors
-    /// Fails as [`StepState::lookup`] does.
-    pub fn lookup_exact(&mut self, groups: &[Vec<Lookup>]) -> Result<Vec<Found>> {
-        let rounded = std::mem::take(&mut self.rows);
-        let found = self.lookup(groups, false);
-        self.rows = rounded;
-        found
     }
 
     /// Ends the step. `dense` has the gradients of the dense variables, each with its position.
