@@ -35,6 +35,8 @@ use crate::{Error, blocking};
 
 /// Objects up to this size are held in memory and transferred in a single request.
 const SINGLE_BYTES_MAX: u64 = 16 << 20;
+/// A file of a directory up to this size is written and read in one piece.
+const BUFFERED_FILE_BYTES_MAX: u64 = 1 << 20;
 /// How long a request to a bucket is retried while the store is busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -99,7 +99,8 @@ def _contents(array: pa.Array) -> Iterator[_Buffer]:
     array = _plain(array)
     kind = array.type
     is_missing = array.is_null(nan_is_null=True)
-    yield is_missing.to_numpy(zero_copy_only=False).data
+    flags = is_missing.to_numpy(zero_copy_only=False)
+    yield flags.data
     if pa.types.is_struct(kind):
         for field, values in zip(kind, array.flatten(), strict=True):
             yield field.name.encode()
@@ -107,7 +108,7 @@ def _contents(array: pa.Array) -> Iterator[_Buffer]:
     elif pa.types.is_nested(kind):
         yield pc.list_value_length(array).drop_null().to_numpy().astype(np.int64).data
         yield from _contents(array.flatten())
-    elif len(values := array.filter(pc.invert(is_missing))):
+    elif len(values := array.filter(pc.invert(is_missing)) if flags.any() else array):
         yield from _values(values)
 
 
@@ -119,13 +120,13 @@ def _plain(array: pa.Array) -> pa.Array:
 
 
 def _values(array: pa.Array) -> Iterator[_Buffer]:
-    """Like `_contents`, for a new, flat array without missing values."""
+    """Like `_contents`, for a flat array without missing values."""
     if pa.types.is_boolean(array.type):
         yield array.to_numpy(zero_copy_only=False).data
     elif pa.types.is_integer(array.type):
         integers = array.to_numpy()
         yield b"signed" if integers.min() < 0 else b"unsigned"
-        yield integers.astype(np.int64).data
+        yield integers.astype(np.int64, copy=False).data
     elif pa.types.is_large_binary(array.type):
         _, offsets, text = array.buffers()
         offsets = np.frombuffer(offsets, np.int64, len(array) + 1, 8 * array.offset)

@@ -28,6 +28,8 @@ _OWN_BYTES = 160 << 20
 #: The share of the rest that DuckDB gets. Its allocator keeps some of what it has freed.
 _DATABASE_SHARE = 0.7
 _THREAD_BYTES = 192 << 20
+#: DuckDB divides its work by groups of this many rows. With fewer, further threads only spin.
+_GROUP_ROWS = 122_880
 
 
 def memory_bytes(memory: int | str) -> int:
@@ -49,12 +51,13 @@ def connect(scratch: Path, memory: int) -> Iterator[Database]:
     try:
         # Tables in a file are compressed, and an event costs the same whether or not they fit.
         config: dict[str, str | bool | int | float | list[str]] = {
-            "autoinstall_known_extensions": False
+            "autoinstall_known_extensions": False,
+            "threads": 1,
         }
         with duckdb.connect(scratch / "tables.duckdb", config=config) as database:
             database.execute("pragma disable_checkpoint_on_shutdown")
             database.execute("set temp_directory = ?", [str(scratch / "spill")])
-            database.execute(f"set memory_limit = '{limit}B'; set threads = {threads}")
+            database.execute(f"set memory_limit = '{limit}B'; set variable threads = {threads}")
             database.execute("set global TimeZone = 'UTC'")
             yield database
     except duckdb.OutOfMemoryException as error:
@@ -62,6 +65,12 @@ def connect(scratch: Path, memory: int) -> Iterator[Database]:
         raise MemoryError(f"prepare: {cause}; raise `memory`, or free the disk") from None
     except duckdb.Error as error:
         raise DataError(f"log: {error}") from None
+
+
+def use_threads_for(database: Database, table: str) -> None:
+    """Lets all further queries use several threads, if `table` is large enough for that."""
+    if counts(database, f"select count(*) as rows from {table}")["rows"] > _GROUP_ROWS:
+        database.execute("set threads = getvariable('threads')")
 
 
 def quoted(name: str) -> str:

@@ -5,7 +5,16 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from downpour.data._schema import TARGET_LAG
-from downpour.interactions._database import Database, first, literal, quoted, stored, types, write
+from downpour.interactions._database import (
+    Database,
+    first,
+    literal,
+    quoted,
+    stored,
+    types,
+    use_threads_for,
+    write,
+)
 from downpour.interactions._histories import add_histories, batch_rows
 from downpour.interactions._negatives import with_negatives
 from downpour.interactions._settings import PARTS, Column, Settings
@@ -29,6 +38,7 @@ def open_past(database: Database, folder: Path, days: int) -> dict[str, str]:
     names = [day_name(day) for day in range(days)]
     files = [folder / "events" / own / name for own in ("train", "shown") for name in names]
     database.execute(f"create view past as from {_scan(files)}")
+    use_threads_for(database, "past")
     database.execute(f"create view past_users as from {_scan([folder / USERS])}")
     return types(database, _scan([folder / ITEMS])) | types(database, "past_users")
 

@@ -9,7 +9,7 @@ from downpour import _native
 from downpour.data._schema import Schema
 from downpour.data._source import Data, Source
 from downpour.errors import DataError
-from downpour.interactions._database import Database, first, literal
+from downpour.interactions._database import Database, first, literal, use_threads_for
 from downpour.interactions._settings import Column, Missing
 
 #: The types in which the reader hands over each kind of column.
@@ -69,6 +69,7 @@ def load(
         database.from_arrow(pa.table(rows)).insert_into(staged)
         for known, new in zip(forms.values(), rows.forms, strict=True):
             known |= new
+    use_threads_for(database, staged)
     selected = []
     for own in inputs:
         subject = f"{name}: column {own.source!r}"

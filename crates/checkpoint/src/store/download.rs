@@ -5,13 +5,14 @@ use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 
 use bytes::Bytes;
 use object_store::ObjectStoreExt as _;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use super::{Backend, SINGLE_BYTES_MAX, Store, Stored};
+use super::{BUFFERED_FILE_BYTES_MAX, Backend, SINGLE_BYTES_MAX, Store, Stored};
 use crate::checksum::Checksum;
 use crate::{Error, blocking};
 
@@ -52,36 +53,41 @@ impl Store {
         expected: Stored,
         block_bytes: u64,
     ) -> Result<Download, Error> {
-        let is_single = matches!(self.backend, Backend::Bucket(_))
-            && expected.bytes <= SINGLE_BLOCKS_MAX * block_bytes;
-        if !is_single {
-            self.check_size(object, expected.bytes).await?;
-        }
+        let is_single = expected.bytes <= SINGLE_BLOCKS_MAX * block_bytes;
+        let require_size = |bytes| match bytes == expected.bytes {
+            true => Ok(()),
+            false => {
+                Err(Error::Size { object: self.full_name(object), bytes, expected: expected.bytes })
+            }
+        };
         let source = match &self.backend {
             Backend::Directory(files) => {
                 let path = files.path_to_filesystem(&self.path(object).await?);
                 let path = path.map_err(|source| self.map_error(object, source))?;
-                Source::File(self.on_disk(object, || File::open(path)).await?)
+                let whole_bytes_max = BUFFERED_FILE_BYTES_MAX.min(block_bytes);
+                let opening = move || open(&path, whole_bytes_max);
+                let (bytes, source) = self.on_disk(object, opening).await?;
+                require_size(bytes)?;
+                source
             }
             Backend::Bucket(_) if is_single => {
                 let content = self.read(object, expected.bytes).await?;
-                let bytes = content.len() as u64;
-                if bytes != expected.bytes {
-                    let object = self.full_name(object);
-                    return Err(Error::Size { object, bytes, expected: expected.bytes });
-                }
+                require_size(content.len() as u64)?;
                 Source::Memory(content)
             }
-            Backend::Bucket(_) => Source::Blocks(Box::new(Blocks {
-                store: self.clone(),
-                object: object.to_owned(),
-                bytes: expected.bytes,
-                block_bytes,
-                runtime: Handle::current(),
-                requested: vec![false; expected.bytes.div_ceil(block_bytes) as usize],
-                pending: BTreeMap::new(),
-                received: BTreeMap::new(),
-            })),
+            Backend::Bucket(_) => {
+                self.check_size(object, expected.bytes).await?;
+                Source::Blocks(Box::new(Blocks {
+                    store: self.clone(),
+                    object: object.to_owned(),
+                    bytes: expected.bytes,
+                    block_bytes,
+                    runtime: Handle::current(),
+                    requested: vec![false; expected.bytes.div_ceil(block_bytes) as usize],
+                    pending: BTreeMap::new(),
+                    received: BTreeMap::new(),
+                }))
+            }
         };
         let name = self.full_name(object);
         Ok(Download { name, expected, checksum: Checksum::default(), source })
@@ -124,6 +130,23 @@ impl Store {
         }
         Ok(bytes)
     }
+}
+
+/// Returns the size of a file and its content. A small one is read whole, because its many columns
+/// would each wait for the disk.
+fn open(path: &Path, whole_bytes_max: u64) -> io::Result<(u64, Source)> {
+    let file = File::open(path)?;
+    let metadata = file.metadata()?;
+    let bytes = metadata.len();
+    if metadata.is_dir() {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    if bytes > whole_bytes_max {
+        return Ok((bytes, Source::File(file)));
+    }
+    let mut content = vec![0; bytes as usize];
+    file.read_exact_at(&mut content, 0)?;
+    Ok((bytes, Source::Memory(content.into())))
 }
 
 impl Download {

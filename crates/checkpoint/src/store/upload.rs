@@ -17,7 +17,7 @@ use object_store::multipart::{MultipartStore, PartId};
 use object_store::{MultipartId, PutMode, PutOptions};
 use tokio::task::JoinSet;
 
-use super::{Backend, SINGLE_BYTES_MAX, Store, Stored};
+use super::{BUFFERED_FILE_BYTES_MAX, Backend, SINGLE_BYTES_MAX, Store, Stored};
 use crate::checksum::Checksum;
 use crate::{Error, blocking};
 
@@ -27,8 +27,6 @@ const PART_BYTES: u64 = 5 << 20;
 const PARTS_MAX: u64 = 10_000;
 /// Maximum number of parts of one object that are still being sent when a write returns.
 const PARTS_IN_FLIGHT_MAX: usize = 2;
-/// A file up to this size is written to a directory in one piece.
-const BUFFERED_FILE_BYTES_MAX: u64 = 1 << 20;
 /// The number of bytes after which the kernel is told to start writing a file to disk.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 

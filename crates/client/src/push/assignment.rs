@@ -57,6 +57,30 @@ impl Assignment<'_> {
     /// # Errors
     /// Fails if it does not match the variable, repeats a key or has a value that is not finite.
     pub fn check(&self, view: &JobView) -> Result<usize, Error> {
+        let stride = self.check_values(view)?;
+        let mut keys = self.keys.to_vec();
+        keys.sort_unstable();
+        self.require_distinct(view, keys.into_iter())?;
+        Ok(stride)
+    }
+
+    /// Fails if two neighbors among `keys` are equal.
+    fn require_distinct(
+        &self,
+        view: &JobView,
+        mut keys: impl Iterator<Item = u64>,
+    ) -> Result<(), Error> {
+        let mut previous = None;
+        let repeated = keys.find(|&key| previous.replace(key) == Some(key));
+        let Some((key, variable)) = repeated.zip(view.variable(self.variable)) else {
+            return Ok(());
+        };
+        let problem = format!("{:?}: key {key} appears twice", variable.spec.name);
+        Err(Error::invalid("assignment", problem))
+    }
+
+    /// Like [`Assignment::check`], without the search for repeated keys.
+    fn check_values(&self, view: &JobView) -> Result<usize, Error> {
         let unknown = || Error::unknown_variable(&view.spec.name, self.variable);
         let spec = &view.variable(self.variable).ok_or_else(unknown)?.spec;
         let invalid = |problem: String| {
@@ -77,12 +101,7 @@ impl Assignment<'_> {
                 ));
             }
             (Shape::Table(table), _) => {
-                let mut keys = self.keys.to_vec();
-                keys.sort_unstable();
-                if let Some(pair) = keys.windows(2).find(|pair| pair[0] == pair[1]) {
-                    return invalid(format!("key {} appears twice", pair[0]));
-                }
-                (width(table.dim as usize), width(table.dim as usize) * keys.len())
+                (width(table.dim as usize), width(table.dim as usize) * self.keys.len())
             }
             (Shape::Dense(_), Content::Columns { .. }) => {
                 return invalid("a dense variable has no columns".into());
@@ -104,6 +123,10 @@ impl Assignment<'_> {
         if self.values.len() != floats {
             return invalid(format!("has {} floats, expected {floats}", self.values.len()));
         }
+        // A search that stops at its result is not vectorized.
+        if self.values.iter().fold(true, |all, value| all & value.is_finite()) {
+            return Ok(stride);
+        }
         match self.values.iter().position(|value| !value.is_finite()) {
             Some(at) => {
                 invalid(format!("key {} has the value {}", self.keys[at / stride], self.values[at]))
@@ -114,25 +137,34 @@ impl Assignment<'_> {
 
     /// Validates the assignment and splits it by shard.
     pub(crate) fn split(&self, view: &JobView) -> Result<BTreeMap<ShardId, v1::Assignment>, Error> {
-        let stride = self.check(view)?;
+        let stride = self.check_values(view)?;
         let unknown = || Error::unknown_variable(&view.spec.name, self.variable);
         let spec = &view.variable(self.variable).ok_or_else(unknown)?.spec;
         let router = spec.router(view.spec.shards);
-        let item = |(&key, values)| (router.shard_of(key), key, values);
-        let mut items: Vec<_> =
-            self.keys.iter().zip(self.values.chunks(stride)).map(item).collect();
-        items.sort_unstable_by_key(|&(shard, key, _)| (shard, key));
+        let mut by_shard = vec![Vec::new(); view.spec.shards as usize];
+        for (at, &key) in self.keys.iter().enumerate() {
+            by_shard[router.shard_of(key).0 as usize].push((key, at));
+        }
+        for items in &mut by_shard {
+            items.sort_unstable_by_key(|&(key, _)| key);
+            self.require_distinct(view, items.iter().map(|&(key, _)| key))?;
+        }
         let (first_column, steps) = match self.content {
             Content::Weights | Content::WeightsKeepingState => (0, None),
             Content::Columns { first, .. } => (first, None),
             Content::WeightsAndState { steps } => (0, Some(steps)),
         };
-        let parts = items.chunk_by(|a, b| a.0 == b.0).map(|items| {
-            let keys = items.iter().flat_map(|(_, key, _)| key.to_le_bytes()).collect();
-            let mut values = BytesMut::new();
-            items.iter().for_each(|(.., floats)| put_floats(&mut values, floats));
+        let filled = (0..).map(ShardId).zip(by_shard).filter(|(_, items)| !items.is_empty());
+        let parts = filled.map(|(shard, items)| {
+            let keys = Vec::from_iter(items.iter().flat_map(|(key, _)| key.to_le_bytes())).into();
+            let mut values = BytesMut::with_capacity(items.len() * stride * size_of::<f32>());
+            for (_, at) in items {
+                // The last block of a dense variable may be shorter.
+                let rest = &self.values[at * stride..];
+                put_floats(&mut values, &rest[..stride.min(rest.len())]);
+            }
             (
-                items[0].0,
+                shard,
                 v1::Assignment {
                     keys,
                     values: values.freeze(),

@@ -100,6 +100,9 @@ impl Lanes {
     /// Returns as many of these lanes as are worth their messages, for `bytes` to or from all
     /// servers. The steps are coarse, so that a push mostly takes the lanes of its pull.
     fn for_bytes(self, bytes: usize) -> Self {
+        if bytes < LANE_BYTES_MIN {
+            return Self { count: 1, ..self };
+        }
         let worth = bytes / self.servers as usize / LANE_BYTES_MIN;
         let worth: u32 = 1 << worth.clamp(1, self.count.next_power_of_two() as usize).ilog2();
         Self { count: self.count.min((LANES / self.servers).max(worth)), ..self }
@@ -267,11 +270,13 @@ mod tests {
     fn lanes_grow_with_the_request_up_to_the_limit() {
         let counts = |lanes_max, servers| {
             let lanes = Transport::Framed.lanes(lanes_max, servers);
-            [0, 600 << 10, 5 << 20, usize::MAX].map(|bytes| lanes.for_bytes(bytes).count)
+            [LANE_BYTES_MIN, 600 << 10, 5 << 20, usize::MAX]
+                .map(|bytes| lanes.for_bytes(bytes).count)
         };
         assert_eq!([counts(LANES, 1), counts(LANES, 2), counts(0, 1)], [[2; 4], [1; 4], [1; 4]]);
         assert_eq!([counts(16, 1), counts(12, 1)], [[2, 4, 16, 16], [2, 4, 12, 12]]);
         assert_eq!(counts(16, 4), [1, 1, 4, 4]);
+        assert_eq!(Transport::Framed.lanes(16, 1).for_bytes(LANE_BYTES_MIN - 1).count, 1);
     }
 
     #[test]

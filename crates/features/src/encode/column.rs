@@ -434,8 +434,13 @@ impl<'a> Column<'a> {
                 length
             }
             Values::List { offsets, items } => {
-                for (x, item) in out.iter_mut().zip(self.range(offsets, i)) {
-                    *x = items.number(item)?.unwrap_or(f64::NAN);
+                match items.plain_floats(self.range(offsets, i)) {
+                    Some(floats) => out.iter_mut().zip(floats).for_each(|(x, own)| *x = *own),
+                    None => {
+                        for (x, item) in out.iter_mut().zip(self.range(offsets, i)) {
+                            *x = items.number(item)?.unwrap_or(f64::NAN);
+                        }
+                    }
                 }
                 self.range(offsets, i).len()
             }
@@ -454,6 +459,15 @@ impl<'a> Column<'a> {
             true => Ok(()),
             false => Err(expected(format!("{found}; all lists must have the same length"))),
         }
+    }
+
+    /// Returns the values of `rows` if they are finite floats, of which none can be missing.
+    fn plain_floats(&self, rows: Range<usize>) -> Option<&[f64]> {
+        let Values::Float(values, _) = &self.values else { return None };
+        let has_nulls = self.nulls.is_some_and(|nulls| nulls.null_count() > 0);
+        let floats = &values[rows];
+        let is_finite = || floats.iter().fold(true, |all, x| all & x.is_finite());
+        (!has_nulls && self.rules.missing.numbers.is_empty() && is_finite()).then_some(floats)
     }
 
     /// Replaces `out` with the indices and values of the vector in row `i`. Zeros are left out, so
