@@ -14,7 +14,7 @@ pub(crate) struct Benchmark {
     prepare: fn(&Build<'_>) -> Result<Command>,
 }
 
-pub(crate) static BENCHMARKS: [Benchmark; 17] = [
+pub(crate) static BENCHMARKS: [Benchmark; 18] = [
     Benchmark {
         name: "python",
         description: "the Python package against one PyTorch process",
@@ -64,6 +64,11 @@ pub(crate) static BENCHMARKS: [Benchmark; 17] = [
         name: "tables",
         description: "the servers' CPU time and memory for many tables, against one table",
         prepare: |build| build.on_wheel("tables.py", &[]),
+    },
+    Benchmark {
+        name: "overhead",
+        description: "the CPU time of many shards against few, and of an idle cluster",
+        prepare: |build| build.on_wheel("overhead.py", &[]),
     },
     Benchmark {
         name: "feed",
