@@ -384,9 +384,11 @@ def test_a_shared_evaluation_gives_each_worker_whole_lists(cluster, job, tmp_pat
     def evaluate(job, barrier):
         model = Counter(job)
         found = []
+        calls = itertools.count()
 
         def predict(batch):
-            if not found:
+            # The threads of a process take turns with their first batch, which is recorded.
+            if next(calls) == 1:
                 barrier.wait()
             found.extend(lists_in([batch], 4096))
             return model(batch["key"])

@@ -108,7 +108,7 @@ def test_register_is_checked_before_the_export(tmp_path, uri, flags, message):
 def test_a_database_uri_gets_one_warning(cluster, name, monkeypatch, caplog):
     monkeypatch.setenv("MLFLOW_TRACKING_URI", "sqlite:///mlflow.db")
     for _ in range(2):
-        with cluster.job(name, shards=1) as job:
+        with cluster.job(name, shards=1, fresh=False) as job:
             fit(job)
             assert job.run_id is None
     [warning] = warnings(caplog)
@@ -194,7 +194,7 @@ def test_other_models_get_other_runs(cluster, name, experiment, tmp_path):
 
     ids = [run_of(name, checkpoints=tmp_path), run_of(name, fresh=True)]
     experiment.client.delete_run(ids[-1])
-    ids += [run_of(name), run_of(f"{name}-warm", warm_start=name)]
+    ids += [run_of(name, fresh=False), run_of(f"{name}-warm", warm_start=name)]
     psctl(cluster, "checkpoint", "restore", tmp_path.as_uri(), name, f"--as={name}-copy")
     ids.append(run_of(f"{name}-copy"))
     assert [run.info.run_id for run in experiment.runs()] == ids
