@@ -784,7 +784,7 @@ class LifecycleWithLimits(Lifecycle):
         filler = clusters.Counter(self.cluster.connection.job("filler", shards=2), DIM)
         new_keys = iter(range(100_000))
         # A large step that is refused leaves room for small ones.
-        for size in (256, 64, 16, 4, 4):
+        for size in (256, 64, 16, 4, 1, 1):
             with pytest.raises(downpour.ClusterError, match=NO_MEMORY):
                 while step := list(itertools.islice(new_keys, size)):
                     filler.push(step)

@@ -18,6 +18,8 @@ pub(super) const PREFIX: &str = ".downpour-probe-";
 const CONTENT: &[u8] = b"Downpour wrote this file to test the location. It is safe to delete.\n";
 /// Time allowed for one request of a probe, including its retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for the read that tells a store that is down from one that refuses writes.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of remembered stores.
 const PROBED_MAX: usize = 1024;
 
@@ -76,7 +78,15 @@ impl Store {
         work: impl FnOnce(String) -> F,
     ) -> Result<F::Output, Error> {
         let name = format!("{PREFIX}{:016x}", RandomState::new().hash_one(std::process::id()));
-        let written = self.in_time(self.create(&name, CONTENT.len() as u64, CONTENT)).await;
+        let mut written = self.in_time(self.create(&name, CONTENT.len() as u64, CONTENT)).await;
+        // Some read-only stores answer a write with status 500, which is retried beyond the limit.
+        if let Err(Error::Store { problem, .. }) = &mut written
+            && problem.kind == Kind::Unreachable
+            && let Ok(Ok(false)) = tokio::time::timeout(READ_TIMEOUT, self.exists(&name)).await
+        {
+            let message = "the store answers reads, but does not accept this write".into();
+            *problem = Problem { kind: Kind::Other, message };
+        }
         let fix = "check that the location is not read-only";
         written.map_err(|error| self.failed("cannot write a test file", error, fix))?;
         let output = work(name.clone()).await;
