@@ -36,7 +36,7 @@ impl StepState {
     /// stay in the cache only if the lookup is part of a training step.
     ///
     /// # Errors
-    /// Fails if a table does not exist, or as [`Job::pull`] does.
+    /// Fails if a table does not exist, or as [`Job::pull`](crate::job::Job::pull) does.
     pub fn lookup(&mut self, groups: &[Vec<Lookup>], trains: bool) -> Result<Vec<Found>> {
         let (located, pulled) = self.pull_missing(groups.iter().flatten(), trains)?;
         let manual = self.manual.as_ref().map(|manual| &manual.context);
@@ -79,7 +79,7 @@ impl StepState {
     }
 
     /// Like [`StepState::lookup`] for an evaluation, but ignores the step's rows, which may
-    /// [differ from the model's](Job::steps_differ_from_model).
+    /// [differ from the model's](crate::job::Job::steps_differ_from_model).
     ///
     /// # Errors
     /// Fails as [`StepState::lookup`] does.
