@@ -145,10 +145,15 @@ nav:
       - Benchmarks: benchmarks.md
   - Internals:
       - Architecture: internals/architecture.md
-      - Protocol: internals/protocol.md
+      - Protocol:
+          - Rules and guarantees: internals/protocol.md
+          - Replication: internals/protocol/replication.md
+          - Training: internals/protocol/training.md
+          - Checkpoints: internals/protocol/checkpoints.md
+          - Coordinators: internals/protocol/coordinators.md
+          - Stale gradients: internals/staleness.md
       - Simulation: internals/simulation.md
       - A training step: internals/step.md
       - The CUDA stub: internals/cuda-stub.md
-      - Stale gradients: internals/staleness.md
       - Performance: internals/performance.md
       - Testing: internals/testing.md

@@ -1,10 +1,20 @@
-//! Checks that every numbered protocol rule lists at least one test in the table at the end of the
-//! protocol page, and that the listed tests exist.
+//! Checks that every numbered protocol rule lists at least one test in [`TESTS_PAGE`], and that the
+//! listed tests exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-pub(crate) const PAGE: &str = "docs/internals/protocol.md";
+/// The page with the table of tests.
+pub(crate) const TESTS_PAGE: &str = "xtask/protocol-tests.md";
+/// The pages that are read as one text. Each of their `##` headings is a numbered section.
+pub(crate) const PAGES: [&str; 6] = [
+    "docs/internals/protocol.md",
+    "docs/internals/protocol/replication.md",
+    "docs/internals/protocol/training.md",
+    "docs/internals/protocol/checkpoints.md",
+    "docs/internals/protocol/coordinators.md",
+    TESTS_PAGE,
+];
 /// Marks a test that runs only with `--full`. It directly precedes the function.
 const SLOW: &str = r#"#[ignore = "slow"]"#;
 /// The title of the section that contains the table.

@@ -124,12 +124,15 @@ pub(crate) fn check(root: &Path) -> Result<()> {
     problems.extend(modules.problems());
     problems.extend(untyped(&package));
     problems.extend(features::problems(root)?);
-    match fs::read_to_string(root.join(rules::PAGE)) {
-        Ok(page) => problems.extend(
-            rules::problems(&page, &tests).map(|problem| format!("{}: {problem}", rules::PAGE)),
-        ),
-        Err(error) => problems.push(format!("{}: {error}", rules::PAGE)),
+    let mut protocol = String::new();
+    for page in rules::PAGES {
+        match fs::read_to_string(root.join(page)) {
+            Ok(text) => protocol.push_str(&text),
+            Err(error) => problems.push(format!("{page}: {error}")),
+        }
     }
+    let untested = rules::problems(&protocol, &tests);
+    problems.extend(untested.map(|problem| format!("{}: {problem}", rules::TESTS_PAGE)));
     if problems.is_empty() {
         eprintln!("Checked {} files", files.len());
         return shell::check(root, &files);
