@@ -86,7 +86,6 @@ nav:
       - Big models: guides/big-models.md
       - Keep rows on disk: guides/rows-on-disk.md
       - Tuning: guides/tuning.md
-      - Tracing: guides/tracing.md
   - Migration:
       - From plain PyTorch: guides/from-pytorch.md
       - State dicts: guides/state-dicts.md
@@ -105,13 +104,14 @@ nav:
       - Run a cluster: operations/cluster.md
       - Kubernetes: operations/kubernetes.md
       - Large models on Kubernetes: operations/serving-groups.md
-      - Secure a cluster: guides/security.md
+      - Secure a cluster: operations/security.md
       - Sizing: operations/sizing.md
       - Plan a large cluster: guides/capacity.md
       - Scaling: operations/scaling.md
       - Backup and restore: operations/backup-and-restore.md
       - Inspect and erase a user: guides/erasure.md
       - Monitoring: operations/monitoring.md
+      - Tracing: operations/tracing.md
       - Troubleshooting: operations/troubleshooting.md
       - Runbook for an online model: operations/runbook.md
   - Rust:

@@ -1,4 +1,4 @@
-//! Roles, and the table of the calls that each role may make (docs/guides/security.md).
+//! Roles, and the table of the calls that each role may make (docs/operations/security.md).
 //!
 //! [`Authorize`] applies the table to a gRPC server. Handlers that concern one job also call
 //! [`Caller::check_job`]. Without TLS, callers are anonymous and may do everything.
@@ -285,7 +285,7 @@ mod tests {
 
     #[test]
     fn guide_shows_the_permission_table() {
-        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/security.md");
+        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/security.md");
         let guide = fs::read_to_string(guide).unwrap();
         let row = |(call, roles): &(&str, &[Role])| {
             let cells = Role::ALL.map(|role| if roles.contains(&role) { " yes |" } else { " |" });

@@ -58,7 +58,7 @@ def connect(
     A local cluster ends when the connection is closed or the program ends, even by SIGKILL. Its
     models end with it, unless they are exported or have checkpoints. After SIGTERM or Ctrl-C, it
     saves the jobs that have `checkpoints`. The address of its dashboard is printed to `sys.stderr`.
-    It admits only processes of this user and of root (docs/guides/security.md).
+    It admits only processes of this user and of root (docs/operations/security.md).
 
     Until the connection is closed, SIGTERM raises `SystemExit`, so that a worker hands its data
     back to the others before it exits with status 143. A handler of the program takes precedence.
@@ -78,7 +78,7 @@ def connect(
         disk_limit: The space that each of them may use there, in bytes or as "500GB". Default: an
             equal part of 90% of the free space.
         tls_dir: The directory with `ca.crt`, `tls.crt` and `tls.key` for mutual TLS
-            (docs/guides/security.md). Default: `DOWNPOUR_TLS_DIR`. A local cluster has no TLS.
+            (docs/operations/security.md). Default: `DOWNPOUR_TLS_DIR`. A local cluster has no TLS.
 
     Raises:
         ClusterTimeoutError: No coordinator responded in time.

@@ -49,7 +49,14 @@ SLOW = (
     "guides/serving.md",
     "guides/tuning.md",
     "guides/warm-start.md",
-    "operations/",
+    "operations/backup-and-restore.md",
+    "operations/cluster.md",
+    "operations/monitoring.md",
+    "operations/runbook.md",
+    "operations/scaling.md",
+    "operations/serving-groups.md",
+    "operations/sizing.md",
+    "operations/troubleshooting.md",
 )
 
 

@@ -1,4 +1,4 @@
-//! Traces checkpoints, shard moves, repairs, failovers and restores (docs/guides/tracing.md).
+//! Traces checkpoints, shard moves, repairs, failovers and restores (docs/operations/tracing.md).
 //!
 //! The leader derives the spans from changes of the committed state, so the state itself holds no
 //! trace context. Servers receive the contexts with their watch, and add their own spans.

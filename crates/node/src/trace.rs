@@ -1,4 +1,4 @@
-//! Distributed traces (docs/guides/tracing.md).
+//! Distributed traces (docs/operations/tracing.md).
 //!
 //! A trace starts at a sampled training step or request, or at a rare operation such as a
 //! checkpoint. Every other span needs a parent, so periodic calls are never traced. Between tasks

@@ -1,5 +1,5 @@
 //! Keeps the trace contexts that arrive before the work that they belong to, so that the shard
-//! state machines need not know about them (docs/guides/tracing.md).
+//! state machines need not know about them (docs/operations/tracing.md).
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,4 +1,4 @@
-//! The spans of a sampled training step (docs/guides/tracing.md).
+//! The spans of a sampled training step (docs/operations/tracing.md).
 
 use std::ops::Range;
 use std::time::SystemTime;
