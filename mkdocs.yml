@@ -106,7 +106,6 @@ nav:
       - Large models on Kubernetes: operations/serving-groups.md
       - Secure a cluster: operations/security.md
       - Sizing: operations/sizing.md
-      - Plan a large cluster: guides/capacity.md
       - Scaling: operations/scaling.md
       - Backup and restore: operations/backup-and-restore.md
       - Inspect and erase a user: guides/erasure.md
