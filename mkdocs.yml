@@ -73,7 +73,7 @@ nav:
       - See the results: guides/results.md
       - Early stopping: guides/early-stopping.md
       - Change hyperparameters: guides/hyperparameters.md
-      - Resume training: guides/resume.md
+      - Save and resume: guides/resume.md
       - Warm start: guides/warm-start.md
       - Retrain every day: guides/daily-retraining.md
       - Learn online: guides/online-learning.md
@@ -88,7 +88,6 @@ nav:
       - Tuning: guides/tuning.md
   - Migration:
       - From plain PyTorch: guides/from-pytorch.md
-      - State dicts: guides/state-dicts.md
       - Lightning, Accelerate and Transformers: guides/trainers.md
       - DeepCTR-Torch, torch-rechub and FuxiCTR: guides/model-libraries.md
       - Graphs and language models: guides/graphs-and-language-models.md

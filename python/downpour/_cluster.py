@@ -223,7 +223,7 @@ class Cluster:
         Args:
             name: The job's name, from the characters `A-Z a-z 0-9 . _ - /`.
             checkpoints: A directory or a bucket's URI that servers and coordinators can write to.
-                With it, `model.state_dict()` saves a checkpoint too (docs/guides/state-dicts.md).
+                With it, `model.state_dict()` saves a checkpoint too (docs/guides/resume.md).
             checkpoint_every: The interval, such as "10m", "5000steps", or with a loader "1epoch".
             keep_checkpoints: The number of checkpoints to keep. 0 keeps all. Unless it is 1, a job
                 on a stream also keeps up to nine from earlier minutes, hours and days. Default: 3,
