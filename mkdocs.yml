@@ -84,7 +84,6 @@ nav:
       - Elastic workers: guides/elastic-workers.md
       - Train over a network: guides/network.md
       - Big models: guides/big-models.md
-      - Keep rows on disk: guides/rows-on-disk.md
       - Tuning: guides/tuning.md
   - Migration:
       - From plain PyTorch: guides/from-pytorch.md

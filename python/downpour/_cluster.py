@@ -74,7 +74,7 @@ def connect(
         server_memory: The memory limit of each of those servers, in bytes or as "20GiB". Default:
             none, or with `disk` an equal part of half of this machine's memory.
         disk: A directory on a local SSD, where those servers keep the rows that do not fit into
-            their memory (docs/guides/rows-on-disk.md). Default: `DOWNPOUR_DISK`, or none.
+            their memory (docs/guides/big-models.md). Default: `DOWNPOUR_DISK`, or none.
         disk_limit: The space that each of them may use there, in bytes or as "500GB". Default: an
             equal part of 90% of the free space.
         tls_dir: The directory with `ca.crt`, `tls.crt` and `tls.key` for mutual TLS

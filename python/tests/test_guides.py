@@ -44,7 +44,6 @@ SLOW = (
     "guides/gpus.md",
     "guides/hyperparameters.md",
     "guides/results.md",
-    "guides/rows-on-disk.md",
     "guides/serving.md",
     "guides/tuning.md",
     "guides/warm-start.md",
