@@ -82,7 +82,6 @@ nav:
   - Several machines:
       - Launchers: guides/launchers.md
       - Elastic workers: guides/elastic-workers.md
-      - Train over a network: guides/network.md
       - Big models: guides/big-models.md
       - Tuning: guides/tuning.md
   - Migration:

@@ -240,7 +240,7 @@ class Cluster:
                 the part that both have. A ready model takes those whose inputs have changed anyway.
             consistency: See `Job.consistency`. Default: unchanged.
             compression: Whether this worker's training steps pull and push with 8 and 4 bits per
-                value (docs/guides/network.md). "auto" compresses unless the cluster is on this
+                value (docs/guides/tuning.md). "auto" compresses unless the cluster is on this
                 machine. The stored model, evaluation and synchronous training stay exact.
             staleness_correction: Whether the rules for many workers apply to this worker's steps:
                 the ramp, corrected rates and averaged weights (docs/guides/tuning.md).

@@ -45,7 +45,6 @@ SLOW = (
     "guides/hyperparameters.md",
     "guides/results.md",
     "guides/serving.md",
-    "guides/tuning.md",
     "guides/warm-start.md",
     "operations/backup-and-restore.md",
     "operations/cluster.md",

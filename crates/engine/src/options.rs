@@ -47,7 +47,7 @@ pub struct JobOptions {
     pub seed: Option<u64>,
     /// The consistency mode, such as `async` or `ssp(2)`. Default: unchanged.
     pub consistency: Option<String>,
-    /// Whether training steps pull and push with fewer bits (docs/guides/network.md): `on`, `off`,
+    /// Whether training steps pull and push with fewer bits (docs/guides/tuning.md): `on`, `off`,
     /// or by default `auto`, which compresses unless the cluster is on this machine.
     pub compression: String,
     /// Whether the rules for many workers apply: the ramp, corrected rates and averaged weights
