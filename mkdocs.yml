@@ -119,6 +119,9 @@ nav:
   - Reference:
       - Python API: reference/api.md
       - Rules of the Python package: reference/python.md
+      - Rules of embedding tables: reference/tables.md
+      - Rules of the optimizer: reference/optimizer.md
+      - Rules of the loader: reference/loader.md
       - Rules of data paths: reference/data.md
       - Rules of training: reference/training.md
       - Rules of table storage: reference/storage.md
@@ -126,6 +129,7 @@ nav:
       - Rules of process groups: reference/process-groups.md
       - Rules of the launchers: reference/launchers.md
       - Rules of GPUs: reference/gpus.md
+      - Rules of signatures and networks: reference/networks.md
       - Rules of exports and scoring: reference/scoring.md
       - Rules of the model server: reference/serving.md
       - Command line: reference/cli.md

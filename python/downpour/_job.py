@@ -231,14 +231,14 @@ class Job:
                 instance of `torch.optim.Optimizer`, a list of them, or a class that the servers
                 lack, the workers own these parameters. The result then steps those optimizers, and
                 the program may write the parameters
-                (docs/reference/python.md#who-owns-the-dense-weights).
+                (docs/reference/optimizer.md#who-owns-the-dense-weights).
             groups: Parameter groups, as in `torch.optim`. `params` holds parameters or table names.
                 Other keys override options of the rule, or replace it if the key is `rule`. A group
                 with tables and dense weights needs an `lr` if their rules differ in it.
             buffers: How the workers' changes of a buffer are merged, by its name in
                 `model.named_buffers()`: "sum", "max" or "last". By default, an element keeps the
                 last value that a worker gave it, and the statistics of BatchNorm are averaged
-                (docs/reference/python.md#buffers).
+                (docs/reference/optimizer.md#buffers).
             on_nonfinite: Whether `step()` raises `NonFiniteError` for a NaN or infinite gradient,
                 or skips the step with a warning. The 100th skip in a row raises too.
 
@@ -783,7 +783,7 @@ class Job:
                 softmax, "probabilities" or "values" to keep them as they are, or a dictionary that
                 has one of these for each prediction's name. Default: what the job's `signature`
                 says, which keeps this argument. What it lacks is inferred, or else the call fails
-                (docs/reference/python.md#signatures).
+                (docs/reference/networks.md#signatures).
             hashed: Without a schema, the table of `hash_ids` for each column of `example` that has
                 its keys, or `None` for raw ones. Default: inferred, or else the call fails.
             negative_sampling_rate: Without a schema, the share of negatives that training has kept.

@@ -1,7 +1,7 @@
 """Says what a model's results are, for `fit`, evaluations, streams and exports alike.
 
 The answer comes from the call's `outputs`, or else from the job's signature. What both lack is
-inferred, checked and stored (docs/reference/python.md#signatures).
+inferred, checked and stored (docs/reference/networks.md#signatures).
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

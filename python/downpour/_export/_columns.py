@@ -1,6 +1,6 @@
 """Derives a schema from the arguments of a model that was trained without one.
 
-Each argument is a column of the same name (docs/reference/python.md#columns).
+Each argument is a column of the same name (docs/reference/networks.md#columns).
 """
 
 import math

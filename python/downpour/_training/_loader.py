@@ -343,7 +343,7 @@ class Loader:
         adapters for Lightning and Transformers set it themselves.
 
         The default of `None` counts as 0, but a step raises `UsageError` if the program may have
-        fetched ahead (docs/reference/python.md#fetching-ahead).
+        fetched ahead (docs/reference/loader.md#fetching-ahead).
 
         Examples:
             >>> import itertools

@@ -1,4 +1,4 @@
-"""The three owners of dense weights (docs/reference/python.md#who-owns-the-dense-weights)."""
+"""The three owners of dense weights (docs/reference/optimizer.md#who-owns-the-dense-weights)."""
 
 import math
 import time

@@ -30,7 +30,7 @@ class Signature:
 
     The job stores it, and training, evaluation, exports and serving read it. A model may declare it
     in an attribute `signature`, as those of `downpour.models` do. The rest is inferred when it is
-    first needed (docs/reference/python.md#signatures).
+    first needed (docs/reference/networks.md#signatures).
 
     Attributes:
         outputs: The model's results, by name. Each has a `kind` ("logits", "probabilities",

@@ -44,7 +44,7 @@ class Stream:
         max_delay: How long new records collect before they are trained.
         max_malformed: The share of recent records that may be malformed and skipped, from 0 to 1.
             A higher share raises a `DataError`. It also limits the records on which training fails
-            (docs/reference/training.md#records-that-fail).
+            (docs/reference/loader.md#records-that-fail).
         window: The time over which the scores are averaged. A window has at least 1,000 samples.
         max_log_loss: If set, model servers get a checkpoint only after the next window has stayed
             below this log loss. A window stays open until it has 100 samples of each class. A miss

@@ -15,7 +15,7 @@ Every rule also accepts a schedule, which all workers share and checkpoints incl
 - `lr_floor`: The final rate of "cosine", as a fraction of `lr`. Default: 0.
 
 A table's rule can end with a projection, which scales each row after its update and whenever it is
-read (docs/reference/python.md#norms-of-rows). The optimizer state does not change.
+read (docs/reference/tables.md#norms-of-rows). The optimizer state does not change.
 
 - `max_norm`: Longer rows are scaled down to this norm, as by `torch.nn.Embedding`.
 - `fixed_norm`: All rows are scaled to this norm, except rows of zeros.
