@@ -107,6 +107,7 @@ nav:
       - Backup and restore: operations/backup-and-restore.md
       - Inspect and erase a user: guides/erasure.md
       - Monitoring: operations/monitoring.md
+      - Alerts: operations/alerts.md
       - Tracing: operations/tracing.md
       - Troubleshooting: operations/troubleshooting.md
       - Runbook for an online model: operations/runbook.md

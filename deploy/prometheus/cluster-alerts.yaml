@@ -1,5 +1,5 @@
 # Alerts for coordinators and parameter servers. Add this file to `rule_files` in the configuration
-# of Prometheus. docs/operations/monitoring.md has a runbook for each alert, under its name.
+# of Prometheus. docs/operations/alerts.md has a runbook for each alert, under its name.
 #
 # The label `namespace` tells clusters apart. Outside Kubernetes, set it on the scrape targets if
 # Prometheus monitors several clusters. Rules about the cluster state read it from the leader,

@@ -122,7 +122,7 @@ def test_local_cluster_has_a_dashboard(cluster: downpour.Cluster, job: downpour.
 
 def test_every_alert_has_a_unit_test_and_a_runbook() -> None:
     fired = re.findall(r"alertname: (\w+)\n", RULES.with_suffix(".test.yaml").read_text())
-    page = (ROOT / "docs/operations/monitoring.md").read_text()
+    page = (ROOT / "docs/operations/alerts.md").read_text()
     assert set(ALERTS) == set(fired) == set(re.findall(r"^### (Downpour\w+)$", page, re.M))
 
 
