@@ -60,9 +60,10 @@ impl TaskReader {
         layout: TaskLayout,
         epoch: u64,
     ) -> Self {
+        let splits = layout.assign(dataset.as_ref(), splits, epoch);
         Self {
-            splits: layout.assign(dataset.as_ref(), splits, epoch),
-            dataset,
+            dataset: dataset.planned(&splits.concat()).unwrap_or(dataset),
+            splits,
             schema,
             layout,
             epoch,

@@ -28,6 +28,7 @@ use crate::source::header::Wanted;
 use crate::source::lines::{OVERHANG, Rejects};
 use crate::source::parquet::{self, Footer, ReadOrder};
 use crate::source::record::Projection;
+use crate::source::split::start_of;
 use crate::source::storage::{self, Handle, READ_AHEAD, Storage, in_parallel};
 use crate::source::survey::{self, Content, DataFile, Survey};
 use crate::source::{aliases, csv, iceberg, libfm, split, text};
@@ -569,15 +570,6 @@ impl Files {
     }
 }
 
-/// Returns a key by which the splits of a dataset are sorted.
-fn start_of(split: &Split) -> (&str, u32, u64) {
-    match split.part {
-        Part::Whole => (&split.file, 0, 0),
-        Part::Rows { group, start, .. } => (&split.file, group, start),
-        Part::Bytes { start, .. } => (&split.file, 0, start),
-    }
-}
-
 fn has_fields_of(file: &DataFile, column: &str) -> bool {
     file.columns
         .iter()
@@ -626,7 +618,7 @@ impl Dataset for Files {
     }
 
     fn planned(&self, splits: &[Split]) -> Option<Arc<dyn Dataset>> {
-        Some(Arc::new(Self { order: ReadOrder::planned(splits).into(), ..self.clone() }))
+        Some(Arc::new(Self { order: self.order.planned(splits).into(), ..self.clone() }))
     }
 
     fn staged(&self, splits: &[Split]) -> Option<Arc<dyn Dataset>> {

@@ -1,40 +1,41 @@
 //! Streaming Parquet reader. Reads row groups of any size in small chunks, and only the columns in
 //! use.
 
-use std::collections::{HashMap, VecDeque};
-use std::io::{BufReader, Chain, Read as _};
+mod pages;
+
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, BooleanArray, NullArray, RecordBatch};
 use arrow_schema::{ArrowError, DataType, Field, Fields, Schema as ArrowSchema, TimeUnit};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use bytes::buf::Reader;
-use bytes::{Buf as _, Bytes};
 use downpour_features::encode::column::{INT128, UINT128};
 use downpour_features::{Chunk, Error, Part, Result, Split};
 use parking_lot::Mutex;
 use parquet::arrow::arrow_reader::{
-    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader,
-    ParquetRecordBatchReaderBuilder, RowSelection,
+    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader, RowSelection,
 };
-use parquet::arrow::{ARROW_SCHEMA_META_KEY, ProjectionMask, parquet_to_arrow_schema};
+use parquet::arrow::{
+    ARROW_SCHEMA_META_KEY, ProjectionMask, parquet_to_arrow_field_levels, parquet_to_arrow_schema,
+};
 use parquet::basic::{Compression, LogicalType, Type as PhysicalType};
-use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaDataReader};
-use parquet::file::reader::{ChunkReader, Length};
 
+use self::pages::{Dictionaries, Groups, Headers, Source};
 use crate::source::bucket::CACHE_BYTES;
 use crate::source::discover::Found;
 use crate::source::files::column_index;
 use crate::source::nested::{self, Flat};
 use crate::source::split::{self, batch};
-use crate::source::storage::{Cursor, Handle};
+use crate::source::storage::Handle;
 use crate::{BatchReader, CHUNK_ROWS_MAX};
 
 /// The metadata at the end of a file.
 pub(crate) struct Footer {
     metadata: ArrowReaderMetadata,
+    /// Whether its schema is a [refined](refined_schema) one.
+    is_refined: bool,
     pub(crate) columns: Vec<Flat>,
     /// Number of rows in each row group.
     pub(crate) groups: Vec<u64>,
@@ -58,12 +59,13 @@ impl Footer {
             let plain = ArrowReaderMetadata::try_new(stored.clone(), options.clone())?;
             match refined_schema(&plain) {
                 Some(schema) => {
-                    ArrowReaderMetadata::try_new(stored, options.with_schema(schema.into()))
+                    let options = options.with_schema(schema.into());
+                    ArrowReaderMetadata::try_new(stored, options).map(|refined| (refined, true))
                 }
-                None => Ok(plain),
+                None => Ok((plain, false)),
             }
         };
-        let metadata = load().map_err(|error| unreadable(file, error))?;
+        let (metadata, is_refined) = load().map_err(|error| unreadable(file, error))?;
         let groups =
             metadata.metadata().row_groups().iter().map(|group| u64::try_from(group.num_rows()));
         let groups = groups.collect::<std::result::Result<_, _>>();
@@ -71,6 +73,7 @@ impl Footer {
         Ok(Self {
             columns: nested::flatten(metadata.schema().fields()),
             metadata,
+            is_refined,
             groups,
             headers: source.headers,
         })
@@ -381,7 +384,10 @@ impl Scan {
         };
         let mut decoder = match last.and_then(|last| last.decoder).filter(continues) {
             Some(decoder) => decoder,
-            None => self.decoder(path, handle, self.expected_rows(path, order, is_consecutive))?,
+            None => {
+                let unread = self.expected_rows(path, order, is_consecutive);
+                self.decoder(path, handle, unread, order.dictionaries.clone())?
+            }
         };
         let rest = decoder.unread.pop_front().map(|range| self.rows.end..range.end);
         if let Some(rest) = rest.filter(|rest| !rest.is_empty()) {
@@ -418,7 +424,13 @@ impl Scan {
     }
 
     /// Creates a decoder for some rows of the split's row group, given as rows of the file.
-    fn decoder(&self, path: &str, handle: Handle, unread: VecDeque<Range<u64>>) -> Result<Decoder> {
+    fn decoder(
+        &self,
+        path: &str,
+        handle: Handle,
+        unread: VecDeque<Range<u64>>,
+        dictionaries: Option<Arc<Dictionaries>>,
+    ) -> Result<Decoder> {
         let metadata = &self.footer.metadata;
         let chunks =
             metadata.metadata().row_groups().first().map_or(&[][..], |group| group.columns());
@@ -427,19 +439,26 @@ impl Scan {
             let reason = "the LZO codec cannot be read; write the file with another";
             return Err(Error::file(path, reason));
         }
-        let source = Source { handle, headers: self.footer.headers.clone() };
-        let mut builder =
-            ParquetRecordBatchReaderBuilder::new_with_metadata(source, metadata.clone())
-                .with_batch_size(CHUNK_ROWS_MAX)
-                .with_projection(ProjectionMask::leaves(metadata.parquet_schema(), self.leaves()));
-        if let Some((group, rows)) = &self.part {
+        let groups = Groups {
+            path: path.into(),
+            source: Source { handle, headers: self.footer.headers.clone() }.into(),
+            metadata: metadata.metadata().clone(),
+            numbers: self.part.as_ref().map_or(0..self.footer.groups.len(), |&(at, _)| at..at + 1),
+            dictionaries,
+        };
+        let selection = self.part.as_ref().map(|(group, rows)| {
             let in_group = |row| (row - self.rows.start + rows.start) as usize;
             let ranges = unread.iter().map(|range| in_group(range.start)..in_group(range.end));
-            let selection =
-                RowSelection::from_consecutive_ranges(ranges, self.footer.groups[*group] as usize);
-            builder = builder.with_row_groups(vec![*group]).with_row_selection(selection);
-        }
-        let batches = builder.build().map_err(|error| unreadable(path, error))?;
+            RowSelection::from_consecutive_ranges(ranges, self.footer.groups[*group] as usize)
+        });
+        let build = || {
+            let columns = ProjectionMask::leaves(metadata.parquet_schema(), self.leaves());
+            let types = self.footer.is_refined.then(|| metadata.schema().fields());
+            let levels = parquet_to_arrow_field_levels(metadata.parquet_schema(), columns, types)?;
+            let rows = CHUNK_ROWS_MAX;
+            ParquetRecordBatchReader::try_new_with_row_groups(&levels, &groups, rows, selection)
+        };
+        let batches = build().map_err(|error| unreadable(path, error))?;
         Ok(Decoder { batches, rest: None, unread })
     }
 
@@ -478,11 +497,14 @@ pub(crate) struct ReadOrder {
     /// The splits that will be read. Without any, two consecutive splits announce the others.
     plan: Vec<Split>,
     last: Mutex<Option<SplitEnd>>,
+    dictionaries: Option<Arc<Dictionaries>>,
 }
 
 impl ReadOrder {
-    pub(crate) fn planned(splits: &[Split]) -> Self {
-        Self { plan: splits.into(), ..Self::default() }
+    /// Returns the order of `splits`, which are a part of this one's plan if it has any.
+    pub(crate) fn planned(&self, splits: &[Split]) -> Self {
+        let dictionaries = self.dictionaries.clone().or_else(|| Dictionaries::for_plan(splits));
+        Self { plan: splits.into(), last: Mutex::default(), dictionaries }
     }
 }
 
@@ -525,45 +547,6 @@ fn without(chunk: Chunk, deleted: &[u64]) -> std::result::Result<Chunk, ArrowErr
     let mask = BooleanArray::from(Vec::from_iter(chunk.rows.iter().map(is_live)));
     let batch = arrow_select::filter::filter_record_batch(&chunk.batch, &mask)?;
     Ok(Chunk { batch, rows: chunk.rows.iter().copied().filter(is_live).collect() })
-}
-
-/// The first bytes of the pages that have been visited, by offset. Without an offset index, every
-/// split reads the headers of all earlier pages in its row group.
-type Headers = Arc<Mutex<HashMap<u64, Bytes>>>;
-
-/// A file as the Parquet library reads it.
-struct Source {
-    handle: Handle,
-    headers: Headers,
-}
-
-impl Length for Source {
-    fn len(&self) -> u64 {
-        self.handle.size()
-    }
-}
-
-impl ChunkReader for Source {
-    type T = Chain<Reader<Bytes>, BufReader<Cursor>>;
-
-    fn get_read(&self, start: u64) -> parquet::errors::Result<Self::T> {
-        const HEADER_BYTES: usize = 128;
-        const HEADERS_MAX: usize = 8192;
-        let end = start.saturating_add(HEADER_BYTES as u64).min(self.len());
-        let cached = self.headers.lock().get(&start).cloned();
-        let header = cached.map_or_else(|| self.handle.read(start..end), Ok)?;
-        let mut headers = self.headers.lock();
-        if headers.len() >= HEADERS_MAX {
-            headers.clear();
-        }
-        headers.entry(start).or_insert_with(|| header.clone());
-        let rest = BufReader::with_capacity(HEADER_BYTES, self.handle.cursor(end..end));
-        Ok(header.reader().chain(rest))
-    }
-
-    fn get_bytes(&self, start: u64, length: usize) -> parquet::errors::Result<Bytes> {
-        self.handle.read(start..start.saturating_add(length as u64)).map_err(ParquetError::from)
-    }
 }
 
 fn unreadable(file: &str, error: impl std::fmt::Display) -> Error {

@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use arrow_array::{ArrayRef, RecordBatch, RecordBatchOptions};
 use arrow_schema::SchemaRef;
-use downpour_features::{Chunk, Error, Result, Split};
+use downpour_features::{Chunk, Error, Part, Result, Split};
 
 use crate::Rejects;
 
@@ -37,8 +37,8 @@ pub trait Dataset: Send + Sync {
     /// not block. The default implementation does nothing.
     fn prefetch(&self, _split: &Split) {}
 
-    /// Returns the same data in a form that is faster if `splits` are opened in this order.
-    /// Default: `None`, because there is none.
+    /// Returns the same data in a form that is faster if `splits` are opened in this order. The
+    /// result may be planned again, for a part of them. Default: `None`, because there is none.
     fn planned(&self, _splits: &[Split]) -> Option<Arc<dyn Dataset>> {
         None
     }
@@ -135,4 +135,13 @@ pub(crate) fn batch(
 
 pub(crate) fn nonexistent(split: &Split) -> Error {
     Error::file(&split.file, format!("{split} does not exist; the file may have changed"))
+}
+
+/// Returns a key by which the splits of a dataset are sorted.
+pub(crate) fn start_of(split: &Split) -> (&str, u32, u64) {
+    match split.part {
+        Part::Whole => (&split.file, 0, 0),
+        Part::Rows { group, start, .. } => (&split.file, group, start),
+        Part::Bytes { start, .. } => (&split.file, 0, start),
+    }
 }

@@ -10,12 +10,13 @@ use arrow_array::{
     Int64Array, LargeStringArray, ListArray, RecordBatch, StringArray, Time32MillisecondArray,
     Time64MicrosecondArray,
 };
-use downpour_data::{Dataset, open};
+use downpour_data::{Dataset, EpochOptions, open};
 use downpour_features::{Encoder, Part, Salt, Split};
 use parquet::arrow::ArrowWriter;
-use parquet::file::properties::WriterProperties;
+use parquet::basic::Compression;
+use parquet::file::properties::{EnabledStatistics, WriterProperties};
 
-use crate::{TestDir, all, message, rows, schema};
+use crate::{TestDir, all, batches, message, options, rows, schema};
 
 pub(crate) fn write(dir: &TestDir, columns: Vec<(&str, ArrayRef)>, group_rows: usize) -> String {
     let columns = columns.into_iter().map(|(name, column)| (name, column, true));
@@ -260,4 +261,45 @@ fn split_of_changed_file_is_rejected() {
         let error = message(files.open(&Split { file: file.clone(), part, rows: None }));
         assert!(error.contains("the file may have changed"), "{error}");
     }
+}
+
+#[test]
+fn shuffled_rows_use_the_dictionary_of_their_own_column_chunk() {
+    const ROWS: u64 = 70_000;
+    let dir = TestDir::new();
+    // Each file, row group and column has other values. The second column outgrows its dictionary.
+    let value = |file: usize, row: u64, column: u64| {
+        (file as u64 * ROWS + row) / [50, 2][column as usize] * 2 + column
+    };
+    let files = ["0.parquet", "1.parquet"];
+    for (file, name) in files.into_iter().enumerate() {
+        let column = |column| {
+            let values = (0..ROWS).map(|row| value(file, row, column) as f32);
+            Arc::new(Float32Array::from_iter_values(values)) as ArrayRef
+        };
+        let batch = RecordBatch::try_from_iter([("a", column(0)), ("b", column(1))]).unwrap();
+        let properties = WriterProperties::builder()
+            .set_compression(Compression::SNAPPY)
+            .set_max_row_group_row_count(Some(40_000))
+            .set_data_page_row_count_limit(3000)
+            .set_dictionary_page_size_limit(40_000)
+            .set_statistics_enabled(EnabledStatistics::None)
+            .set_offset_index_disabled(file == 0)
+            .build();
+        let out = File::create(dir.path(name)).unwrap();
+        let mut writer = ArrowWriter::try_new(out, batch.schema(), Some(properties)).unwrap();
+        writer.write(&batch).unwrap();
+        writer.close().unwrap();
+    }
+    let schema = schema("[[number]]\ncolumn = \"a\"\n[[number]]\ncolumn = \"b\"");
+    let data = open(&files.map(|name| dir.name(name)), &schema).unwrap();
+    let mut seen = std::collections::BTreeSet::new();
+    for batch in batches(data, schema, EpochOptions { seed: Some(3), ..options(512) }).unwrap() {
+        for (origin, numbers) in batch.origins.iter().zip(batch.numbers.chunks(2)) {
+            let (file, row) = (usize::from(origin.split.file.ends_with(files[1])), origin.row - 1);
+            assert_eq!(numbers, [0, 1].map(|column| value(file, row, column) as f32));
+            assert!(seen.insert((file, row)));
+        }
+    }
+    assert_eq!(seen.len() as u64, 2 * ROWS);
 }
