@@ -1,42 +1,14 @@
 //! The training and evaluation loops.
 //!
-//! `reader` turns rows into batches on its own thread, `pipeline` pulls their parameters and pushes
-//! gradients on the network thread, and [`Steps::next`] hands each batch to the caller.
-//! [`ManualLoop`] is for callers that read their own data.
+//! `loops` decides when a step may run and brings it its batch, `step` is what the caller then
+//! holds, `validation` judges the model between steps, and `reports` tells how training goes.
+//! [`Steps::next`] hands each batch to the caller. [`ManualLoop`] is for callers that read their
+//! own data.
 
-mod backlog;
-mod batch_size;
-mod checks;
-mod chief;
-mod covered;
-mod early_stopping;
-mod epoch_progress;
-mod evaluate;
-mod feed;
-mod group;
-mod join;
-mod loss_check;
-mod manual;
-mod metrics_log;
-mod overlap;
-mod parameters;
-mod passes;
-mod pipeline;
-mod progress;
-mod progressive;
-mod pulled_rows;
-mod reader;
-mod rejected_keys;
-mod replay;
-mod report;
-mod rounds;
-mod sharing;
+mod loops;
+mod reports;
 mod step;
-mod step_state;
-mod traces;
-mod unpushed;
 mod validation;
-mod wakeup;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -61,34 +33,34 @@ use crate::spec::{Every, Features, Layout, Paths, Source};
 use crate::tasks::{KnownMarks, ReadOptions, StartPosition, Tasks, TrainProgress};
 use crate::variables::RunStart;
 use crate::{Error, NonFinite, Result};
-pub use early_stopping::{BestScore, Monitor, Plateau, Validation};
-use epoch_progress::EpochProgress;
-pub use evaluate::{EvaluateBuilder, Evaluation};
-pub use feed::Feed;
-pub use group::Group;
-use loss_check::LossCheck;
-pub use manual::ManualLoop;
-use metrics_log::MetricsLogger;
-pub use metrics_log::{GradientStats, Staleness};
-pub use overlap::Timing;
-use overlap::{Overlap, STEPS_MAX};
-pub use parameters::{BatchRows, Parameters};
-pub use passes::Passes;
-use pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
-pub use progress::Position;
-use progress::Progress;
-pub use progressive::StreamScores;
-use reader::{Assignment, KnownInputs, ReaderEvent};
-pub use rejected_keys::RejectedKeys;
-pub use report::LoopReport;
-use report::Reporter;
-pub use sharing::Sharing;
+use loops::epoch_progress::EpochProgress;
+pub use loops::evaluate::{EvaluateBuilder, Evaluation};
+pub use loops::feed::Feed;
+pub use loops::group::Group;
+pub use loops::manual::ManualLoop;
+pub use loops::overlap::Timing;
+use loops::overlap::{Overlap, STEPS_MAX};
+pub use loops::passes::Passes;
+use loops::pipeline::{Blocker, Command, LoadedBatch, PushStats, TrainPipeline};
+pub use loops::progress::Position;
+use loops::progress::Progress;
+use loops::reader::{Assignment, KnownInputs, ReaderEvent};
+use loops::wakeup::Wakeup;
+use reports::loss_check::LossCheck;
+use reports::metrics_log::MetricsLogger;
+pub use reports::metrics_log::{GradientStats, Staleness};
+pub use reports::rejected_keys::RejectedKeys;
+pub use reports::report::LoopReport;
+use reports::report::Reporter;
 use step::Context;
+pub use step::parameters::{BatchRows, Parameters};
+pub use step::state::{Computation, DenseValues, Found, Lookup, Received, StepState};
 pub use step::{DeferredPush, DenseWeights, Step};
-pub use step_state::{Computation, DenseValues, Found, Lookup, Received, StepState};
 use validation::Validator;
+pub use validation::early_stopping::{BestScore, Monitor, Plateau, Validation};
+pub use validation::progressive::StreamScores;
+pub use validation::sharing::Sharing;
 pub use validation::{Event, ValidationSummary};
-use wakeup::Wakeup;
 
 /// A builder for a training loop, returned by [`Job::train`].
 #[must_use = "call `start`"]
@@ -436,8 +408,15 @@ impl Steps {
         let ahead = options.depth.unwrap_or(1) + 1;
         // Rank 0 of a process group reads for all ranks, and each pulls the rows of its own part.
         let prefetches = tasks.is_none() || !job.session().is_in_group();
-        let prepared =
-            reader::start(checked, layout, read_options, assignment, ahead, progress, prefetches)?;
+        let prepared = loops::reader::start(
+            checked,
+            layout,
+            read_options,
+            assignment,
+            ahead,
+            progress,
+            prefetches,
+        )?;
         let input = Input { prepared, data: Some((data, losses)), tasks: tasks.clone() };
         let started = Self::run(job, options, input, metrics, start_position);
         // The reader would wait for a task forever.
@@ -597,7 +576,7 @@ impl Steps {
                     change = Some(shared);
                     Ok(None)
                 }
-                () = wakeup::check_requested(self.job.session()), if may_wake => {
+                () = loops::wakeup::check_requested(self.job.session()), if may_wake => {
                     is_woken = true;
                     Ok(None)
                 }

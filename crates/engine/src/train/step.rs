@@ -1,6 +1,14 @@
 //! One step of a loop: parameter buffers in, gradient buffers out.
 
+mod backlog;
+pub(super) mod covered;
 mod end;
+pub(super) mod parameters;
+mod pulled_rows;
+pub(super) mod push;
+pub(super) mod replay;
+pub(super) mod state;
+mod unpushed;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,14 +28,15 @@ use downpour_threads::COPYING;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use super::covered::Covered;
-use super::loss_check::LossCheck;
-use super::metrics_log::{GradientStats, MetricsLogger, StepRecord};
-use super::parameters::BatchRows;
-use super::pipeline::{Command, LoadedBatch, Push};
-use super::pulled_rows::PulledRows;
-use super::replay::PushReplayer;
-use super::rounds::divisor;
+use self::covered::Covered;
+use self::parameters::BatchRows;
+use self::pulled_rows::PulledRows;
+use self::push::Push;
+use self::replay::PushReplayer;
+use super::loops::pipeline::{Command, LoadedBatch, LookupCommand, RoundCommand};
+use super::loops::rounds::divisor;
+use super::reports::loss_check::LossCheck;
+use super::reports::metrics_log::{GradientStats, MetricsLogger, StepRecord};
 use super::{OnNonFinite, STOP_GRACE};
 use crate::asynchrony::Asynchrony;
 use crate::batch::{BatchPlace, Gather, PreparedBatch, Rows, SharedFloats, TableGradient};
@@ -537,7 +546,7 @@ impl Step {
     pub(super) fn divisor_of(&self, weights: &[f32]) -> Result<f64> {
         let Context { session, known_progress, .. } = self.context();
         let weigh = |own: JobProgress| match self.is_in_fixed_round {
-            true => self.ask(|reply| Command::Weigh(own, reply)),
+            true => self.ask(|reply| RoundCommand::Weigh(own, reply)),
             false => Ok(None),
         };
         divisor(session, known_progress, weights, weigh)
@@ -568,7 +577,8 @@ impl Step {
             let tables = [(table, keys)];
             let keys = keys.to_vec();
             let traceparent = self.guard.span.traceparent();
-            let command = Command::Lookup { table: table.clone(), keys, traceparent, reply };
+            let command =
+                Command::Lookup(LookupCommand { table: table.clone(), keys, traceparent, reply });
             self.guard.commands.blocking_send(command).map_err(|_| loop_ended())?;
             let rows = response.blocking_recv().map_err(|_| loop_ended())??;
             self.guard.context.keep_pulled(&tables, std::slice::from_ref(&rows));
@@ -631,7 +641,7 @@ impl Step {
         if !self.is_in_fixed_round {
             return Ok(gradients.norm());
         }
-        self.ask(|reply| Command::Measure(Box::new(gradients), reply))
+        self.ask(|reply| RoundCommand::Measure(Box::new(gradients), reply))
     }
 
     /// Makes the other members of a [fixed round](Step::is_in_fixed_round) skip their steps, and
@@ -648,18 +658,24 @@ impl Step {
         if !self.is_in_fixed_round {
             return self.guard.context.merge_buffers(&buffers);
         }
-        self.ask(|reply| Command::ReportOverflow(Box::new(buffers), reply))
+        self.ask(|reply| RoundCommand::ReportOverflow(Box::new(buffers), reply))
     }
 
     /// See [`StepState::wait_for_members`](super::StepState::wait_for_members).
     pub(super) fn wait_for_members(&self) -> Result<()> {
-        if self.is_in_fixed_round { self.ask(Command::WaitForMembers) } else { Ok(()) }
+        if self.is_in_fixed_round { self.ask(RoundCommand::WaitForMembers) } else { Ok(()) }
     }
 
     /// Sends a command that waits for other workers, and returns its result.
-    fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<Result<T>>) -> Command) -> Result<T> {
+    fn ask<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<Result<T>>) -> RoundCommand,
+    ) -> Result<T> {
         let (reply, response) = oneshot::channel();
-        self.guard.commands.blocking_send(command(reply)).map_err(|_| loop_ended())?;
+        self.guard
+            .commands
+            .blocking_send(Command::Round(command(reply)))
+            .map_err(|_| loop_ended())?;
         let cluster = self.guard.context.connection.cluster();
         let stopped = async {
             cluster.stop().cancelled().await;

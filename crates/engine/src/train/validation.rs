@@ -1,5 +1,9 @@
 //! Validation during training: tells the caller when it is due, and applies the result to the job.
 
+pub(super) mod early_stopping;
+pub(super) mod progressive;
+pub(super) mod sharing;
+
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write as _;
@@ -16,8 +20,8 @@ use downpour_proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::early_stopping::{BestScore, Decision, Observed, Rates, State, Validation};
-use super::wakeup::Wakeup;
+use self::early_stopping::{BestScore, Decision, Observed, Rates, State, Validation};
+use super::loops::wakeup::Wakeup;
 use super::{Sharing, Step, Steps, TrainBuilder};
 use crate::events::{Events, MetricEvent};
 use crate::job::Job;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The most steps that the workers of a job have in flight together because of overlap. More would
 /// cost model quality.
-pub(super) const STEPS_MAX: usize = 12;
+pub(crate) const STEPS_MAX: usize = 12;
 /// A full link needs one step each to pull, to compute and to push. More would only queue.
 const FULL_LINK_DEPTH: usize = 3;
 /// The number of steps that a decision is based on, beyond the depth.
@@ -63,7 +63,7 @@ impl Timing {
 
 /// The depth of a loop that chooses it by itself.
 #[derive(Debug, Default)]
-pub(super) struct Overlap {
+pub(crate) struct Overlap {
     /// The depth minus 1.
     ahead: usize,
     /// The median step without overlap.
@@ -84,22 +84,22 @@ pub(super) struct Overlap {
 }
 
 impl Overlap {
-    pub(super) fn depth(&self) -> usize {
+    pub(crate) fn depth(&self) -> usize {
         self.ahead + 1
     }
 
     /// Records a push that has missed this many steps of other workers.
-    pub(super) fn observe_staleness(&mut self, missed_steps: f64) {
+    pub(crate) fn observe_staleness(&mut self, missed_steps: f64) {
         self.others += SMOOTHING * (missed_steps / self.depth() as f64 - self.others);
     }
 
     /// Records whether the latency comes from a lack of bandwidth.
-    pub(super) fn observe_link(&mut self, is_full: bool) {
+    pub(crate) fn observe_link(&mut self, is_full: bool) {
         self.is_link_full = is_full;
     }
 
     /// Records a step, and revises the depth within this worker's share of `steps_max`.
-    pub(super) fn observe(&mut self, step: Timing, steps_max: usize) {
+    pub(crate) fn observe(&mut self, step: Timing, steps_max: usize) {
         let depth_max = (steps_max as f64 / (1.0 + self.others.round())) as usize;
         let depth_max = if self.is_link_full { depth_max.min(FULL_LINK_DEPTH) } else { depth_max };
         self.set_depth(self.depth().min(depth_max));
@@ -119,7 +119,7 @@ impl Overlap {
     }
 
     /// Stops overlapping for a while, because it has not paid. Each pause is longer than the last.
-    pub(super) fn pause(&mut self) {
+    pub(crate) fn pause(&mut self) {
         self.set_depth(1);
         self.pause_steps = (4 * self.pause_steps).clamp(SAMPLE_STEPS, PROBE_STEPS);
         self.ignored_steps = self.ignored_steps.max(self.pause_steps);

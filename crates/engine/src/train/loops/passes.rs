@@ -16,11 +16,11 @@ use downpour_proto::v1;
 use serde::{Deserialize, Serialize};
 
 use super::chief::{Place, Precedence, Transition};
-use super::{Steps, TrainBuilder, Validation};
 use crate::job::Job;
 use crate::records::{data_id, has_streamed};
 use crate::spec::Paths;
 use crate::tasks::has_steps;
+use crate::train::{Steps, TrainBuilder, Validation};
 use crate::{Error, Result};
 
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -92,7 +92,7 @@ fn is_gone(path: &str) -> bool {
 }
 
 /// Returns the job's status, with the answer to `query`.
-pub(super) fn status_with(job: &Job, query: v1::RunQuery) -> Result<v1::JobStatus> {
+pub(crate) fn status_with(job: &Job, query: v1::RunQuery) -> Result<v1::JobStatus> {
     let name = job.connection().job_name();
     let cluster = job.connection().cluster();
     let status = cluster.coordinators().run_status(&name, query);
@@ -418,7 +418,7 @@ impl Passes {
     }
 
     /// Returns true if other workers have gone on from this program's last loop.
-    pub(super) fn is_overtaken(&self, job: &Job) -> Result<bool> {
+    pub(crate) fn is_overtaken(&self, job: &Job) -> Result<bool> {
         if self.visits.is_empty() {
             return Ok(false);
         }
@@ -435,7 +435,7 @@ impl Passes {
 
     /// Returns true if the job has begun any of `files` in a stream, and this program has not
     /// turned to that stream, or has not come as far in it.
-    pub(super) fn is_behind_in_stream(
+    pub(crate) fn is_behind_in_stream(
         &self,
         job: &Job,
         files: &Files,
@@ -462,7 +462,7 @@ impl Passes {
     }
 
     /// Returns true if the job has begun one of `plans`, and this program has turned to none.
-    pub(super) fn is_behind(&self, job: &Job, plans: &[RunKey]) -> Result<bool> {
+    pub(crate) fn is_behind(&self, job: &Job, plans: &[RunKey]) -> Result<bool> {
         if plans.iter().any(|plan| self.visits.contains_key(&plan.0)) {
             return Ok(false);
         }

@@ -7,7 +7,7 @@ use downpour_client::Session;
 use downpour_node::trace::Span;
 
 /// Decides whether a step is traced and returns its span. `read` is when its batch was read.
-pub(super) fn step(session: &Session, read: Range<SystemTime>) -> Span {
+pub(crate) fn step(session: &Session, read: Range<SystemTime>) -> Span {
     let span = Span::sampled("step", read.start);
     if span.is_recorded() {
         span.text("downpour.job", &session.state().view.spec.name);

@@ -2,8 +2,8 @@
 
 use downpour_data::DataCheck;
 
-use super::{Steps, TrainBuilder};
 use crate::Result;
+use crate::train::{Steps, TrainBuilder};
 
 /// A model learns by steps, so an epoch of only a few large batches teaches it little. With more
 /// steps than this, rankers overfit sooner and gain nothing.
@@ -21,7 +21,7 @@ impl TrainBuilder {
     }
 
     /// Returns the batch size that suits `data`, which is at most `largest`.
-    pub(super) fn batch_size_for(&self, data: &DataCheck, largest: usize) -> Result<usize> {
+    pub(crate) fn batch_size_for(&self, data: &DataCheck, largest: usize) -> Result<usize> {
         let Some(smallest) = self.batch_size_min.filter(|_| self.stream().is_none()) else {
             return Ok(largest);
         };
@@ -38,7 +38,7 @@ impl Steps {
 }
 
 /// Estimates the number of samples that all workers train in one epoch.
-pub(super) fn epoch_samples(data: &DataCheck) -> Result<Option<u64>> {
+pub(crate) fn epoch_samples(data: &DataCheck) -> Result<Option<u64>> {
     let counted: Option<u64> = data.dataset().splits()?.iter().map(|split| split.rows).sum();
     let rows = counted.or_else(|| data.dataset().estimated_rows());
     Ok(rows.map(|rows| (rows as f64 * data.selected_share()) as u64))

@@ -8,13 +8,13 @@ use downpour_core::protocol::task_queue::{RunKey, order_id};
 use downpour_data::{CheckOptions, DataCheck};
 
 use super::reader::{Assignment, KnownInputs};
-use super::sharing::{Share, Sharing};
-use super::{LoopOptions, Passes, Step, Steps, TrainBuilder};
 use crate::job::{Job, ModelHold};
 use crate::metrics::{Objective, Report, Scorer};
 use crate::records::data_id;
 use crate::spec::{Features, Layout, Source};
 use crate::tasks::{ReadOptions, StartPosition};
+use crate::train::validation::sharing::{Share, Sharing};
+use crate::train::{LoopOptions, Passes, Step, Steps, TrainBuilder};
 use crate::{Error, Result};
 
 /// Number of batches to prefetch.

@@ -10,8 +10,8 @@ use downpour_client::Error as ClientError;
 use downpour_core::protocol::progress::RowUpdates;
 use serde::Serialize;
 
-use super::Steps;
 use crate::connection::with_session_error;
+use crate::train::Steps;
 use crate::{Error, Job, Result};
 
 /// How long a loop that has ended waits for the counts. A failover takes much less.
@@ -63,7 +63,7 @@ impl Steps {
 
     /// Shuts down a loop that has no more steps, and reads the counts. A return to the best model
     /// comes later, and would forget the keys that made the model worse.
-    pub(super) fn end(&mut self) -> Result<()> {
+    pub(crate) fn end(&mut self) -> Result<()> {
         let was_training = self.context.trains && self.pipeline.is_some();
         let has_position = self.tasks.is_some();
         let ended = self.shut_down();

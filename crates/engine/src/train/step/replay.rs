@@ -28,8 +28,9 @@ use downpour_core::routing::shards_of;
 use downpour_core::simd::prefetch::Prefetcher;
 use downpour_threads::COPYING;
 
-use super::pipeline::{LoadedBatch, Push};
+use super::push::Push;
 use crate::batch::{BatchKeys, KEY_WORK_BYTES, PreparedBatch};
+use crate::train::loops::pipeline::LoadedBatch;
 
 /// The most batches without a push whose gradients are expected in a later one.
 const ACCUMULATED_MAX: u64 = 32;
@@ -42,8 +43,8 @@ const PREFETCH_ROWS: usize = 12;
 /// The progress of a push, written by the pipeline.
 #[derive(Debug, Default)]
 pub(crate) struct Receipt {
-    pub(super) sequences: PushSequences,
-    pub(super) acknowledged: OnceLock<Instant>,
+    pub(crate) sequences: PushSequences,
+    pub(crate) acknowledged: OnceLock<Instant>,
 }
 
 /// The keys of the batches whose gradients the servers may not have yet, by the batch's number.
@@ -64,9 +65,9 @@ struct InFlight {
 /// What the replay for a step needs, besides its pulled values.
 #[derive(Debug)]
 pub(crate) struct Basis {
-    pub(super) state: OptimizerState,
+    pub(crate) state: OptimizerState,
     /// The job at the start of the pull.
-    pub(super) job: Arc<JobState>,
+    pub(crate) job: Arc<JobState>,
     earlier: Vec<EarlierBatch>,
     /// Whether the pull asks for no state only because the worker's last push was deferred.
     assumes_deferral: bool,
@@ -83,7 +84,7 @@ struct EarlierBatch {
 impl KeysInFlight {
     /// Adds a batch that is about to be pulled. Returns what its pull must ask for, or `None` if no
     /// push can come between the pull and the step.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         job: Arc<JobState>,
         number: u64,
@@ -151,12 +152,12 @@ impl KeysInFlight {
         Basis { state, job, earlier, assumes_deferral: false }
     }
 
-    pub(super) fn skip(&mut self, number: u64) {
+    pub(crate) fn skip(&mut self, number: u64) {
         self.batches.entry(number).and_modify(|batch| batch.is_skipped = true);
         self.batches.retain(|&other, batch| !batch.is_skipped || other + ACCUMULATED_MAX > number);
     }
 
-    pub(super) fn acknowledge(&mut self, number: u64) {
+    pub(crate) fn acknowledge(&mut self, number: u64) {
         self.batches
             .retain(|&other, batch| other > number || (other < number && !batch.is_skipped));
     }
@@ -192,13 +193,13 @@ struct KeptDense {
 
 impl PushReplayer {
     /// Returns the pipeline's side of this replayer.
-    pub(super) fn keys_in_flight(&self) -> KeysInFlight {
+    pub(crate) fn keys_in_flight(&self) -> KeysInFlight {
         let needs_state = self.needs_state.clone();
         KeysInFlight { batches: BTreeMap::new(), kept_pulls: 0, needs_state }
     }
 
     /// Adds a push that is about to be sent.
-    pub(super) fn record(&mut self, push: Arc<Push>) {
+    pub(crate) fn record(&mut self, push: Arc<Push>) {
         if let Some(kept) = &mut self.kept {
             kept.pending.push(push.clone());
         }
@@ -208,7 +209,7 @@ impl PushReplayer {
     /// Applies the pushes that the pull missed to the rows of `loaded`, and returns the dense
     /// weights that they change. `assigned` is when the worker last overwrote values. Returns
     /// `None`, and leaves arbitrary rows, if the step must be pulled again.
-    pub(super) fn replay(
+    pub(crate) fn replay(
         &mut self,
         loaded: &mut LoadedBatch,
         now: &JobView,

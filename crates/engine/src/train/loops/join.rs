@@ -12,15 +12,15 @@ use downpour_data::DataCheck;
 use downpour_data::stream::Start;
 use downpour_proto::v1;
 
-use super::{TrainBuilder, Validation};
 use crate::records::data_id;
 use crate::spec::{Layout, StreamSource};
 use crate::tasks::{StartPosition, TaskSource, Tasks, ValidationPlan};
+use crate::train::{TrainBuilder, Validation};
 use crate::{Error, Result};
 
 /// Why a job is saved once a loop has joined its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FirstSave {
+pub(crate) enum FirstSave {
     /// After a restore to a checkpoint without the cursor, the stream's end would be a later one.
     Cursor,
     /// A trained model gets a limit. Its first window may fail, and the operator then needs this
@@ -30,12 +30,12 @@ pub(super) enum FirstSave {
 
 impl TrainBuilder {
     /// Returns the stream that the loop reads, if its data is one.
-    pub(super) fn stream(&self) -> Option<Arc<StreamSource>> {
+    pub(crate) fn stream(&self) -> Option<Arc<StreamSource>> {
         self.source.paths()?.stream
     }
 
     /// Adapts the options to a stream, and refuses those that need data with an end.
-    pub(super) fn prepare_stream(&mut self) -> Result<Option<FirstSave>> {
+    pub(crate) fn prepare_stream(&mut self) -> Result<Option<FirstSave>> {
         let Some(stream) = self.stream() else { return Ok(None) };
         self.job.optimizers().require_schedules_in_steps("a stream")?;
         let problem = if self.read_options.epochs != 1 {
@@ -91,7 +91,7 @@ impl TrainBuilder {
 
     /// Checks the lists of a stream that the job has returned to. The queue shows the unfinished
     /// tasks of such a stream only once a loop has joined it.
-    pub(super) fn check_returned_lists(&self, layout: &Layout) -> Result<()> {
+    pub(crate) fn check_returned_lists(&self, layout: &Layout) -> Result<()> {
         let Some(stream) = self.stream().filter(|_| !self.job.stopping()) else { return Ok(()) };
         let view = self.job.status()?.task_queue.and_then(|queue| queue.stream);
         if view.is_some_and(|view| view.lag_records > view.backlog) {
@@ -118,7 +118,7 @@ impl TrainBuilder {
     }
 
     /// Stores what the job must know of the run before its first step. A warm start is finished.
-    pub(super) fn settle_run(
+    pub(crate) fn settle_run(
         &self,
         tasks: &Tasks,
         layout: &Layout,
@@ -172,7 +172,7 @@ impl TrainBuilder {
 
     /// Keeps the shards from forgetting how far they have applied the unfinished tasks of other
     /// streams. The job may return to those after any number of runs.
-    pub(super) fn renew_marks(&self, tasks: &Tasks) -> Result<()> {
+    pub(crate) fn renew_marks(&self, tasks: &Tasks) -> Result<()> {
         let queue = self.job.status()?.task_queue.unwrap_or_default();
         let inherited = self.job.data_record().inherited_positions()?.unwrap_or_default();
         let others = inherited.iter().filter(|position| position.data != tasks.plan().data);
@@ -190,7 +190,7 @@ impl TrainBuilder {
 
     /// Opens the files and the Delta versions of the job's current run. Returns true if that
     /// changed the dataset.
-    pub(super) fn pin_data(&mut self) -> Result<bool> {
+    pub(crate) fn pin_data(&mut self) -> Result<bool> {
         let (Ok((layout, dataset)), Some(paths)) = (&mut self.opened, self.source.paths()) else {
             return Ok(false);
         };
@@ -207,7 +207,7 @@ impl TrainBuilder {
 
     /// Estimates the total number of samples at the end of training, if the files have row counts
     /// and the loop cannot stop early. This covers all workers.
-    pub(super) fn planned_samples(
+    pub(crate) fn planned_samples(
         &self,
         data: &DataCheck,
         start_position: &StartPosition,
@@ -220,7 +220,7 @@ impl TrainBuilder {
     }
 
     /// Lets the other workers finish the job's previous data, if this loop has other data.
-    pub(super) fn await_previous_data(&self) -> Result<()> {
+    pub(crate) fn await_previous_data(&self) -> Result<()> {
         let own = RunKey::first(&self.plan_id()?);
         match self.opened.is_ok() && !self.job.stopping() {
             true => self.job.loops().await_held_batches(|plan| plan.run_key(1) != own),
@@ -229,7 +229,7 @@ impl TrainBuilder {
     }
 
     /// Fails if the job's position in the files was reached with other contents of them.
-    pub(super) fn check_contents(&self) -> Result<()> {
+    pub(crate) fn check_contents(&self) -> Result<()> {
         let Some(paths) = self.source.paths().filter(|_| !self.job.stopping()) else {
             return Ok(());
         };
@@ -274,7 +274,7 @@ impl TrainBuilder {
     }
 
     /// Joins the job's task queue.
-    pub(super) fn join(
+    pub(crate) fn join(
         &self,
         validation: Option<ValidationPlan>,
         first_save: Option<FirstSave>,
@@ -315,7 +315,7 @@ impl TrainBuilder {
     /// Identifies the data and its order. A loop continues the job's epochs if it has the ID of the
     /// previous loop, and otherwise starts at epoch 0. The ID is empty if the data cannot be
     /// opened.
-    pub(super) fn plan_id(&self) -> Result<String> {
+    pub(crate) fn plan_id(&self) -> Result<String> {
         let Ok((layout, dataset)) = &self.opened else { return Ok(String::new()) };
         if let Some(stream) = self.stream() {
             return Ok(stream.open(&layout.schema)?.id());

@@ -11,7 +11,7 @@ const IDLE_AFTER: Duration = Duration::from_millis(200);
 
 /// Whether a loop stops waiting when a checkpoint asks for a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wakeup {
+pub(crate) enum Wakeup {
     Off,
     Armed,
     /// The last wait has ended for that reason.
@@ -19,7 +19,7 @@ pub(super) enum Wakeup {
 }
 
 /// Waits until a check has been requested, and a little longer.
-pub(super) async fn check_requested(session: &Session) {
+pub(crate) async fn check_requested(session: &Session) {
     let mut states = session.watch();
     let requested =
         states.wait_for(|state| state.view.requests.network_check == NetworkCheck::Requested);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use downpour_core::protocol::quality::{ClassScorer, Scores};
 use parking_lot::Mutex;
 
-use super::Steps;
 use crate::tasks::Tasks;
+use crate::train::Steps;
 
 /// Takes the scores of a loop on any thread, even while another waits in [`Steps::next`].
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub struct StreamScores {
 
 impl Steps {
     /// Adds the samples of a batch to the job's progressive validation. Call it before the push of
-    /// each step that [wants scores](super::Step::wants_scores).
+    /// each step that [wants scores](crate::Step::wants_scores).
     ///
     /// `logits` and `labels` have one value per sample, for the first label of the schema.
     /// `weights` has as many, or is empty.
@@ -25,7 +25,7 @@ impl Steps {
         self.stream_scores().add(logits, labels, weights);
     }
 
-    /// Returns where the thread of a [deferred push](super::DeferredPush) puts its scores.
+    /// Returns where the thread of a [deferred push](crate::DeferredPush) puts its scores.
     #[must_use]
     pub fn stream_scores(&self) -> StreamScores {
         let tasks = self.tasks.as_ref().map(|(tasks, _)| tasks.clone());

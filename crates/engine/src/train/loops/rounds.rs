@@ -11,23 +11,23 @@ use downpour_core::protocol::progress::JobProgress;
 use downpour_node::trace::Span;
 use parking_lot::Mutex;
 
-use super::GradientStats;
-use super::pipeline::Push;
 use crate::batch::TableGradient;
 use crate::tasks::KnownProgress;
+use crate::train::GradientStats;
+use crate::train::step::push::Push;
 use crate::{Error, Result};
 
 /// A loop's part in the rounds of its job.
-pub(super) struct Member<'a> {
-    pub(super) clocks: &'a mut Clock,
-    pub(super) session: &'a Session,
+pub(crate) struct Member<'a> {
+    pub(crate) clocks: &'a mut Clock,
+    pub(crate) session: &'a Session,
     /// Whether the loop trains tasks.
-    pub(super) has_tasks: bool,
+    pub(crate) has_tasks: bool,
 }
 
 impl Member<'_> {
     /// Ends a step with its push, and waits for the round.
-    pub(super) async fn update(
+    pub(crate) async fn update(
         self,
         push: &Push,
         is_marked: bool,
@@ -50,7 +50,7 @@ impl Member<'_> {
 
     /// Returns the L2 norm of the members' mean gradient, or infinity if that of any member is not
     /// finite.
-    pub(super) async fn measure(self, gradients: &Push) -> Result<f64> {
+    pub(crate) async fn measure(self, gradients: &Push) -> Result<f64> {
         let (own_norm, is_finite) = gradients.checked_norm();
         if !is_finite {
             return self.report_overflow(&Push::default()).await.map(|()| f64::INFINITY);
@@ -66,7 +66,7 @@ impl Member<'_> {
     }
 
     /// Returns the mean of the members' sample weights, or `None` if none is above 0.
-    pub(super) async fn weigh(self, weights: JobProgress) -> Result<Option<f64>> {
+    pub(crate) async fn weigh(self, weights: JobProgress) -> Result<Option<f64>> {
         let push = Push { trained: Some(weights), ..Push::default() };
         let end = self.probe(RoundEffect::Weigh, &push).await?;
         Ok((end.effect == RoundEffect::Weigh && end.measured > 0.0).then_some(end.measured))
@@ -89,7 +89,7 @@ impl Member<'_> {
     }
 
     /// Makes all members skip the current step, and waits for the round, which merges `buffers`.
-    pub(super) async fn report_overflow(self, buffers: &Push) -> Result<()> {
+    pub(crate) async fn report_overflow(self, buffers: &Push) -> Result<()> {
         let session = self.session;
         let send = |round: Option<StepRound>, is_repeat: bool| async move {
             if buffers.dense.is_empty() {
@@ -105,7 +105,7 @@ impl Member<'_> {
     }
 
     /// Waits until every member has come to its next vote.
-    pub(super) async fn wait_for_members(self) -> Result<()> {
+    pub(crate) async fn wait_for_members(self) -> Result<()> {
         let send = |_: Option<StepRound>, _: bool| async { Ok::<_, Error>(PushOutcome::default()) };
         Box::pin(self.clocks.end_round(RoundEffect::Wait, send)).await?;
         Ok(())
@@ -114,7 +114,7 @@ impl Member<'_> {
 
 /// Counts sample weights for the next push, and returns their divisor. `weigh` asks the members of
 /// a fixed round for their mean, and is called only while the job has none.
-pub(super) fn divisor(
+pub(crate) fn divisor(
     session: &Session,
     known: &Mutex<KnownProgress>,
     weights: &[f32],
@@ -132,7 +132,7 @@ pub(super) fn divisor(
 
 impl Push {
     /// Wraps the changes of buffers of a step that is skipped, except those that are not finite.
-    pub(super) fn for_buffers(changes: Vec<(VariableId, Vec<f32>)>) -> Self {
+    pub(crate) fn for_buffers(changes: Vec<(VariableId, Vec<f32>)>) -> Self {
         let finite =
             changes.into_iter().filter(|(_, change)| change.iter().all(|value| value.is_finite()));
         let dense = finite.map(|(id, change)| (id, change.into()));
@@ -140,7 +140,7 @@ impl Push {
     }
 
     /// Wraps gradients that are only measured.
-    pub(super) fn for_measuring(
+    pub(crate) fn for_measuring(
         tables: Vec<TableGradient>,
         dense: Vec<(VariableId, Vec<f32>)>,
     ) -> Self {
@@ -150,7 +150,7 @@ impl Push {
     }
 
     /// Returns the L2 norm of all gradients.
-    pub(super) fn norm(&self) -> f64 {
+    pub(crate) fn norm(&self) -> f64 {
         self.checked_norm().0
     }
 

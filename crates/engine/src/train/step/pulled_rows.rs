@@ -8,7 +8,7 @@ use downpour_core::model::optimizer::summary;
 use downpour_threads::COPYING;
 use foldhash::HashMap;
 
-use super::pipeline::Push;
+use super::push::Push;
 use crate::batch::{BatchKeys, Rows, Shared, SharedFloats};
 
 /// The most pulls of a table that are kept for one push, which bounds a loop that never pushes.
@@ -31,7 +31,7 @@ struct Table {
 
 /// The rows that the model has read since the last push.
 #[derive(Debug, Default)]
-pub(super) struct PulledRows {
+pub(crate) struct PulledRows {
     tables: BTreeMap<VariableId, Table>,
     /// The samples of all batches whose gradients have accumulated.
     samples: u64,
@@ -52,12 +52,12 @@ impl PulledRows {
         pulls.last_mut()
     }
 
-    pub(super) fn add_lookup(&mut self, view: &JobView, rows: &Rows) {
+    pub(crate) fn add_lookup(&mut self, view: &JobView, rows: &Rows) {
         self.add(view, rows);
     }
 
     /// Adds the rows of each table of a batch, and counts their uses.
-    pub(super) fn add_batch(
+    pub(crate) fn add_batch(
         &mut self,
         view: &JobView,
         keys: &BatchKeys,
@@ -76,7 +76,7 @@ impl PulledRows {
     }
 
     /// Counts the uses of rows by a lookup, if their table has any rows here.
-    pub(super) fn count<'a>(&mut self, table: VariableId, keys: impl IntoIterator<Item = &'a u64>) {
+    pub(crate) fn count<'a>(&mut self, table: VariableId, keys: impl IntoIterator<Item = &'a u64>) {
         if let Some(table) = self.tables.get_mut(&table).filter(|own| own.pulls.len() < PULLS_MAX) {
             for &key in keys {
                 let uses = table.uses.entry(key).or_default();
@@ -86,7 +86,7 @@ impl PulledRows {
     }
 
     /// Returns, for each table of `push`, the summaries of the first pulled values of its keys.
-    pub(super) fn into_summaries(
+    pub(crate) fn into_summaries(
         self,
         push: &Push,
         samples: u64,

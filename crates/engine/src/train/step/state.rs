@@ -19,15 +19,17 @@ use downpour_core::protocol::task_queue::RunKey;
 
 pub use self::lookups::{Found, Lookup};
 use super::backlog::{Backlog, Fingerprints, Undeclared};
-use super::metrics_log::MetricsLogger;
 use super::parameters::Parameters;
-use super::rounds::{Member, divisor};
 use super::unpushed::Unpushed;
-use super::wakeup::Wakeup;
-use super::{DeferredPush, Event, ManualLoop, OnNonFinite, Sharing, Step, Steps, TrainBuilder};
 use crate::batch::{PADDING_KEY, RowCache, TableGradient};
 use crate::job::Job;
 use crate::tasks::Tasks;
+use crate::train::loops::rounds::{Member, divisor};
+use crate::train::loops::wakeup::Wakeup;
+use crate::train::reports::metrics_log::MetricsLogger;
+use crate::train::{
+    DeferredPush, Event, ManualLoop, OnNonFinite, Sharing, Step, Steps, TrainBuilder,
+};
 use crate::{Error, Result};
 
 /// The row-major values of each dense variable, in the order given to [`StepState::new`].

@@ -9,16 +9,16 @@ use crate::batch::BatchPlace;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Covered {
     /// One range for each task. Without any, shards always apply the push.
-    pub(super) steps: Vec<TaskStep>,
+    pub(crate) steps: Vec<TaskStep>,
     /// Whether the job's progress already has these batches, from before a fault.
-    pub(super) is_counted: bool,
+    pub(crate) is_counted: bool,
     /// See [`PushBatch::began`](downpour_client::PushBatch::began).
-    pub(super) began: Option<u64>,
+    pub(crate) began: Option<u64>,
 }
 
 impl Covered {
     /// Names these batches, which are in the order of reading.
-    pub(super) fn new(batches: &[Option<BatchPlace>]) -> Self {
+    pub(crate) fn new(batches: &[Option<BatchPlace>]) -> Self {
         // A shard must not drop a batch that it cannot recognize together with the others.
         if batches.iter().any(Option::is_none) {
             return Self::default();
@@ -44,7 +44,7 @@ impl Covered {
     }
 
     /// Notes that some of the gradients may come from a pull at the revision `began`.
-    pub(super) fn since(self, began: Option<u64>) -> Self {
+    pub(crate) fn since(self, began: Option<u64>) -> Self {
         Self { began: self.began.into_iter().chain(began).min(), ..self }
     }
 }

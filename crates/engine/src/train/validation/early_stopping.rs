@@ -61,8 +61,8 @@ pub struct Validation {
     /// The paths of the validation data. Before each validation, their Delta tables return to the
     /// version of the run's earlier validations. See [`Validation::with_data`]. Default: none.
     pub paths: Option<Paths>,
-    /// Whether this worker also gets [`Event::Validate`](super::Event::Validate) to help another.
-    /// It must then evaluate with [`Steps::sharing`](super::Steps::sharing). Default: false.
+    /// Whether this worker also gets [`Event::Validate`](crate::Event::Validate) to help another.
+    /// It must then evaluate with [`Steps::sharing`](crate::Steps::sharing). Default: false.
     pub assists: bool,
 }
 
@@ -222,21 +222,21 @@ pub struct BestScore {
 /// The state that the coordinators store for the job. Checkpoints contain it as JSON.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct State {
+pub(crate) struct State {
     /// The number of validations so far.
-    pub(super) validations: u64,
-    pub(super) best: Option<BestScore>,
+    pub(crate) validations: u64,
+    pub(crate) best: Option<BestScore>,
     /// Consecutive validations without a gain.
     without_improvement: u32,
     last_gain: Option<Gain>,
     /// Consecutive validations without improvement since the last reduction of the learning rate.
     on_plateau: u32,
     /// The multiplier of all learning rates.
-    pub(super) lr_scale: f64,
+    pub(crate) lr_scale: f64,
     /// The latest line of `evaluations.jsonl`.
-    pub(super) last: Value,
+    pub(crate) last: Value,
     /// The [`Validation::data`] of the latest validation.
-    pub(super) data: String,
+    pub(crate) data: String,
     /// The [`Observed::import`] of the latest validation.
     import: Option<u64>,
     /// The [`Rates::id`] that `lr_scale` applies to.
@@ -265,23 +265,23 @@ impl Gain {
 
 /// The learning rates that the training programs have declared.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Rates {
+pub(crate) struct Rates {
     /// Changes with any declared rate, and when a run restarts the schedules.
-    pub(super) id: u64,
+    pub(crate) id: u64,
     /// The highest base rate.
-    pub(super) highest: f64,
+    pub(crate) highest: f64,
 }
 
 /// The job at the time of a validation.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Observed {
-    pub(super) clock: u64,
+pub(crate) struct Observed {
+    pub(crate) clock: u64,
     /// The steps of all workers together, if [`Validation::patience_steps`] needs them.
-    pub(super) steps: u64,
-    pub(super) epoch: u64,
+    pub(crate) steps: u64,
+    pub(crate) epoch: u64,
     /// Changes with every import and deletion.
-    pub(super) import: Option<u64>,
-    pub(super) rates: Rates,
+    pub(crate) import: Option<u64>,
+    pub(crate) rates: Rates,
 }
 
 impl Default for State {
@@ -303,16 +303,16 @@ impl Default for State {
 
 /// The consequences of one validation.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Decision {
-    pub(super) metric: String,
+pub(crate) struct Decision {
+    pub(crate) metric: String,
     /// `None` if the metric is undefined.
-    pub(super) value: Option<f64>,
-    pub(super) improved: bool,
-    pub(super) stop: bool,
+    pub(crate) value: Option<f64>,
+    pub(crate) improved: bool,
+    pub(crate) stop: bool,
     /// The reason why the earlier best score was forgotten, if it was.
-    pub(super) forgot_best: Option<&'static str>,
+    pub(crate) forgot_best: Option<&'static str>,
     /// True if the learning rate has just become too small for another reduction.
-    pub(super) rate_exhausted: bool,
+    pub(crate) rate_exhausted: bool,
 }
 
 impl Validation {
@@ -363,7 +363,7 @@ impl Validation {
         Err(Error::usage(problem))
     }
 
-    pub(super) fn keeps_best(&self) -> bool {
+    pub(crate) fn keeps_best(&self) -> bool {
         self.keep_best || self.patience.is_some()
     }
 }
@@ -371,7 +371,7 @@ impl Validation {
 impl State {
     /// Drops the learning rate reductions, unless `options` ask for them and they were made for
     /// these rates.
-    pub(super) fn adopt_rates(&mut self, options: Option<&Validation>, rates: Rates) {
+    pub(crate) fn adopt_rates(&mut self, options: Option<&Validation>, rates: Rates) {
         if options.is_none_or(|options| options.plateau.is_none()) || self.rates != rates.id {
             (self.lr_scale, self.on_plateau, self.rates) = (1.0, 0, rates.id);
         }
@@ -379,12 +379,12 @@ impl State {
 
     /// Returns true if rows have changed since the best model was chosen. `import` is as in
     /// [`Observed`].
-    pub(super) fn is_best_outdated(&self, import: Option<u64>) -> bool {
+    pub(crate) fn is_best_outdated(&self, import: Option<u64>) -> bool {
         self.best.as_ref().is_some_and(|best| best.saved) && self.import != import
     }
 
     /// Records the metrics of the model.
-    pub(super) fn observe(
+    pub(crate) fn observe(
         &mut self,
         options: &Validation,
         metrics: &Value,

@@ -12,12 +12,12 @@ use downpour_core::simd::instruction_set::InstructionSet;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::pipeline::PushStats;
 use crate::asynchrony::Asynchrony;
 use crate::events::{Events, Interval, MetricEvent};
 use crate::job::Job;
 use crate::metrics::Mean;
 use crate::spec::Every;
+use crate::train::loops::pipeline::PushStats;
 use crate::variables::{LrScales, Optimizers};
 use crate::{Error, NonFinite, Result};
 
@@ -67,7 +67,7 @@ impl GradientStats {
     }
 
     /// Accumulates the values that `other` has seen, and returns how many were not finite.
-    pub(super) fn merge(&mut self, other: &Self) -> u64 {
+    pub(crate) fn merge(&mut self, other: &Self) -> u64 {
         self.squares += other.squares;
         self.zeros += other.zeros;
         self.not_finite += other.not_finite;

@@ -14,19 +14,19 @@
 use std::collections::VecDeque;
 
 /// Hashes of the lists of keys that a model may look up for a batch.
-pub(super) type Fingerprints = Vec<u64>;
+pub(crate) type Fingerprints = Vec<u64>;
 
 /// The program has not declared its look-ahead, and may be training an earlier batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Undeclared;
+pub(crate) struct Undeclared;
 
 /// The batches that a push covers: the oldest ones that no earlier push has covered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Coverage {
+pub(crate) struct Coverage {
     /// The number of covered batches that have reached the program.
-    pub(super) batches: usize,
+    pub(crate) batches: usize,
     /// The number of later batches, including withheld ones, that wait for another push.
-    pub(super) held: usize,
+    pub(crate) held: usize,
 }
 
 /// What has become of a fetched batch.
@@ -60,7 +60,7 @@ enum Phase {
 
 /// The batches that the latest training loader has fetched, and that no push has covered.
 #[derive(Debug, Default)]
-pub(super) struct Backlog {
+pub(crate) struct Backlog {
     /// `None` if the program has declared none.
     look_ahead: Option<usize>,
     phase: Phase,
@@ -91,12 +91,12 @@ pub(super) struct Backlog {
 
 impl Backlog {
     /// Returns the backlog of a loader that has just started.
-    pub(super) fn new(look_ahead: Option<usize>) -> Self {
+    pub(crate) fn new(look_ahead: Option<usize>) -> Self {
         Self { look_ahead, phase: Phase::Running, ..Self::default() }
     }
 
     /// Returns the backlog of the next loader.
-    pub(super) fn followed_by(&self, look_ahead: Option<usize>) -> Self {
+    pub(crate) fn followed_by(&self, look_ahead: Option<usize>) -> Self {
         let mut next = Self { has_inherited: self.carries_over(), ..Self::new(look_ahead) };
         if self.owes_steps() && look_ahead > Some(0) {
             // The program's queue of batches may reach across both loaders.
@@ -106,13 +106,13 @@ impl Backlog {
     }
 
     /// Records that the program has run a forward pass since it got the latest batch.
-    pub(super) fn compute(&mut self) {
+    pub(crate) fn compute(&mut self) {
         self.uncomputed = 0;
         self.has_trained = true;
     }
 
     /// Records that the program has discarded the gradients of the earlier batches.
-    pub(super) fn discard(&mut self) {
+    pub(crate) fn discard(&mut self) {
         self.has_earlier_gradients = false;
         if let Some(accumulated) = self.accumulated.take() {
             self.passed_over.get_or_insert(accumulated);
@@ -124,7 +124,7 @@ impl Backlog {
     ///
     /// Keys that only the latest batch has show that the others were skipped. Without those, keys
     /// that only an accumulated batch has show that the program still trains that one.
-    pub(super) fn backward(&mut self, lookups: &[u64], latest: impl FnOnce() -> Fingerprints) {
+    pub(crate) fn backward(&mut self, lookups: &[u64], latest: impl FnOnce() -> Fingerprints) {
         self.has_gradients = true;
         self.has_learned = true;
         let Some(earlier) = self.passed_over.as_ref().or(self.accumulated.as_ref()) else { return };
@@ -141,7 +141,7 @@ impl Backlog {
     }
 
     /// Records that the program asks for another batch. `latest` describes the one that it has.
-    pub(super) fn fetch(
+    pub(crate) fn fetch(
         &mut self,
         latest: impl FnOnce() -> Fingerprints,
     ) -> Result<(), Undeclared> {
@@ -161,19 +161,19 @@ impl Backlog {
     }
 
     /// Returns true if the program has the latest batch, and no push has covered it.
-    pub(super) fn is_latest_delivered(&self) -> bool {
+    pub(crate) fn is_latest_delivered(&self) -> bool {
         self.unpushed.back() == Some(&Batch::Delivered)
     }
 
     /// Records that the program gets a batch.
-    pub(super) fn deliver(&mut self) {
+    pub(crate) fn deliver(&mut self) {
         self.unpushed.push_back(Batch::Delivered);
         self.uncomputed += 1;
         self.has_gradients = false;
     }
 
     /// Takes the latest batch back. It counts as skipped with the next push that reaches it.
-    pub(super) fn withhold(&mut self) {
+    pub(crate) fn withhold(&mut self) {
         if let Some(latest @ Batch::Delivered) = self.unpushed.back_mut() {
             *latest = Batch::Withheld;
             self.uncomputed = self.uncomputed.saturating_sub(1);
@@ -181,12 +181,12 @@ impl Backlog {
     }
 
     /// Returns true while [`Backlog::backward`] needs the keys that get gradients.
-    pub(super) fn checks_lookups(&self) -> bool {
+    pub(crate) fn checks_lookups(&self) -> bool {
         self.is_running() && (self.passed_over.is_some() || self.accumulated.is_some())
     }
 
     /// Records a push, and returns the batches that it covers.
-    pub(super) fn push(&mut self) -> Result<Coverage, Undeclared> {
+    pub(crate) fn push(&mut self) -> Result<Coverage, Undeclared> {
         // Without further fetches, only the earlier steps tell how many batches this one has.
         let beyond_group = self.delivered().saturating_sub(self.smallest_group.unwrap_or(1));
         let held = match (&mut self.phase, self.look_ahead) {
@@ -227,27 +227,27 @@ impl Backlog {
 
     /// Returns true if the next push of the loader's step is for another batch than that step's, or
     /// for several.
-    pub(super) fn pushes_earlier_batches(&self) -> bool {
+    pub(crate) fn pushes_earlier_batches(&self) -> bool {
         self.is_running() && (self.has_earlier_gradients || self.look_ahead > Some(0))
     }
 
     /// Returns the number of batches that the program has fetched ahead.
-    pub(super) fn fetched_ahead(&self) -> usize {
+    pub(crate) fn fetched_ahead(&self) -> usize {
         self.delivered().min(self.look_ahead.unwrap_or(0))
     }
 
     /// Returns true once the program has got a batch of this loader.
-    pub(super) fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         self.has_trained || self.uncomputed > 0
     }
 
     /// Lets the program push the batches that it has fetched ahead, without fetching others.
-    pub(super) fn postpone(&mut self) {
+    pub(crate) fn postpone(&mut self) {
         self.phase = Phase::Postponed { steps: self.fetched_ahead() };
     }
 
     /// Undoes [`Backlog::postpone`]. Returns false if nothing was postponed.
-    pub(super) fn resume(&mut self) -> bool {
+    pub(crate) fn resume(&mut self) -> bool {
         let is_postponed = matches!(self.phase, Phase::Postponed { .. });
         if is_postponed {
             self.phase = Phase::Running;
@@ -256,7 +256,7 @@ impl Backlog {
     }
 
     /// Records the end of the data. If the model `is_final`, the remaining steps are void.
-    pub(super) fn end(&mut self, is_final: bool) {
+    pub(crate) fn end(&mut self, is_final: bool) {
         let delivered = self.delivered();
         self.phase = if self.look_ahead.is_none() && !self.has_learned && delivered > 1 {
             Phase::Collected
@@ -268,86 +268,86 @@ impl Backlog {
     }
 
     /// Records that the program has failed before it has seen the end of the data.
-    pub(super) fn undo_end(&mut self) {
+    pub(crate) fn undo_end(&mut self) {
         self.phase = Phase::Idle;
     }
 
     /// Records that the program gets an earlier batch again after the end, in place of one that it
     /// was promised. Any remaining step could include that batch, so all of them are void.
-    pub(super) fn repeat(&mut self) {
+    pub(crate) fn repeat(&mut self) {
         if let Phase::Ended { steps, .. } = self.phase {
             self.phase = Phase::Ended { steps: steps + 1, are_void: true };
         }
     }
 
     /// Returns true if the next step must be dropped instead of pushed.
-    pub(super) fn is_step_void(&self) -> bool {
+    pub(crate) fn is_step_void(&self) -> bool {
         matches!(self.phase, Phase::Ended { steps: 1.., are_void: true })
     }
 
     /// Records that a void step was dropped.
-    pub(super) fn drop_step(&mut self) {
+    pub(crate) fn drop_step(&mut self) {
         if let Phase::Ended { steps, .. } = &mut self.phase {
             *steps = steps.saturating_sub(1);
         }
     }
 
     /// Records that the loader is closed, which may be before the end of its data.
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         if matches!(self.phase, Phase::Running | Phase::Postponed { .. }) {
             self.phase = Phase::Idle;
         }
     }
 
     /// Returns true while each push needs a batch of the loader.
-    pub(super) fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.phase == Phase::Running
     }
 
     /// Returns true if the program has left the loader in the middle of training.
-    pub(super) fn is_left_midway(&self) -> bool {
+    pub(crate) fn is_left_midway(&self) -> bool {
         self.phase == Phase::Idle && (self.has_trained || self.fetched_ahead() > 0)
     }
 
     /// Returns true if no loader runs, and no push will cover the batches of the latest one.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.phase == Phase::Idle
     }
 
     /// Returns true if the loader has reached the end of its data.
-    pub(super) fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Ended { .. } | Phase::Collected)
     }
 
     /// Returns true if the loader has ended, and the program may still push some of its batches.
-    pub(super) fn holds_batches(&self) -> bool {
+    pub(crate) fn holds_batches(&self) -> bool {
         let is_void = matches!(self.phase, Phase::Ended { are_void: true, .. });
         self.has_ended() && !is_void && (self.delivered() > 0 || self.has_inherited)
     }
 
     /// Returns true if the program has declared that it has yet to train the batches that it holds.
     /// A push after the end may have had the gradients of all of them.
-    pub(super) fn owes_steps(&self) -> bool {
+    pub(crate) fn owes_steps(&self) -> bool {
         self.holds_batches() && self.fetched_ahead() > 0 && !self.has_final_push
     }
 
     /// Returns true if the program holds batches, and has not merely looked at its loader. The
     /// first push of the next loader may then have their gradients.
-    pub(super) fn carries_over(&self) -> bool {
+    pub(crate) fn carries_over(&self) -> bool {
         self.owes_steps() || (self.holds_batches() && (self.has_learned || self.has_inherited))
     }
 
     /// Returns true if the next forward pass is known to be for the latest batch.
-    pub(super) fn is_latest_next(&self) -> bool {
+    pub(crate) fn is_latest_next(&self) -> bool {
         self.look_ahead.unwrap_or(0) == 0 && self.uncomputed == 1
     }
 
-    pub(super) fn has_trained(&self) -> bool {
+    pub(crate) fn has_trained(&self) -> bool {
         self.has_trained
     }
 
     /// Returns the number of batches that the program has got and that no push has covered.
-    pub(super) fn delivered(&self) -> usize {
+    pub(crate) fn delivered(&self) -> usize {
         self.unpushed.iter().filter(|batch| **batch == Batch::Delivered).count()
     }
 }

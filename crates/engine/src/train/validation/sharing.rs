@@ -44,7 +44,7 @@ enum Stage {
 }
 
 /// This worker's share of an evaluation.
-pub(super) struct Share {
+pub(crate) struct Share {
     job: Job,
     sharing: Sharing,
     work: Work,
@@ -57,7 +57,7 @@ pub(super) struct Share {
 
 impl Share {
     /// Returns `None` if this worker should evaluate alone.
-    pub(super) fn join(
+    pub(crate) fn join(
         job: &Job,
         sharing: Sharing,
         data: &DataCheck,
@@ -98,7 +98,7 @@ impl Share {
         Ok(Some(Self { job, sharing, work, claim, parts, splits, blank: blank.clone(), stage }))
     }
 
-    pub(super) fn report_progress(&mut self) -> Result<()> {
+    pub(crate) fn report_progress(&mut self) -> Result<()> {
         match self.stage {
             Stage::Scoring(_) => {
                 self.job.cluster().block_on_interruptible(self.claim.report_progress())
@@ -109,7 +109,7 @@ impl Share {
 
     /// Hands in the part that `scorer` has, and returns the splits to score next. After the last
     /// ones, `scorer` has all rows of the data, unless this worker only assists.
-    pub(super) fn next_splits(&mut self, scorer: &mut Scorer) -> Result<Option<Range<usize>>> {
+    pub(crate) fn next_splits(&mut self, scorer: &mut Scorer) -> Result<Option<Range<usize>>> {
         if let Stage::Scoring(held) = self.stage {
             let cluster = self.job.cluster();
             if let Some(part) = held {

@@ -29,20 +29,18 @@
 //! `job::tasks` ensures. A fixed round instead stops at its push, because a member that started no
 //! step might keep the others from finishing theirs.
 
+mod commands;
 mod scheduler;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use downpour_client::{
-    Clock, DenseCache, DenseTensor, Error as ClientError, MarkedShards, PullOptions, PullPosition,
-    PushBatch, PushOutcome, PushTicket, Ramp, RowGradients, Session, SharedFloats, Slot, StepInfo,
+    Clock, DenseCache, PullOptions, PullPosition, PushOutcome, Ramp, Session, Slot, StepInfo,
     StepRound, WorkGuard,
 };
 use downpour_core::id::VariableId;
-use downpour_core::model::optimizer::PushRate;
 use downpour_core::protocol::dedup::{Rejection, RejectionReason};
 use downpour_core::protocol::progress::JobProgress;
 use downpour_core::protocol::roster::{Presence, Stage};
@@ -50,24 +48,22 @@ use downpour_node::trace::Span;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinError;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::covered::Covered;
 use super::progress::{Batch, Progress};
 use super::reader::ReaderEvent;
-use super::replay::{Basis, KeysInFlight, Receipt};
 use super::rounds::Member;
-use super::traces;
 use crate::asynchrony::Asynchrony;
-use crate::batch::{BatchKeys, Buffer, PreparedBatch, Shared, UniqueKeys, pull, pull_batch};
+use crate::batch::{Buffer, PreparedBatch, pull_batch};
 use crate::connection::{InFlight, InFlightGuard, with_session_error};
-use crate::spec::TableHandle;
 use crate::tasks::{KnownProgress, StepEnd};
-use crate::variables::LrScales;
+use crate::train::reports::traces;
+use crate::train::step::replay::{Basis, KeysInFlight};
 use crate::{Error, Result};
+pub(crate) use commands::{Command, LookupCommand, RoundCommand};
 pub(super) use scheduler::clock_after;
 use scheduler::{Conditions, Scheduler};
 
@@ -128,55 +124,6 @@ pub(crate) struct PushStats {
     pub(crate) in_round: bool,
     /// Set if a server rejected some new keys because of its memory limit.
     pub(crate) rejected: Option<Rejection>,
-}
-
-/// A request from a step to the pipeline. Commands are handled in call order.
-#[derive(Debug)]
-pub(crate) enum Command {
-    /// Pulls the rows of keys that were chosen during the step.
-    Lookup {
-        table: TableHandle,
-        keys: UniqueKeys,
-        traceparent: Bytes,
-        reply: oneshot::Sender<Result<Vec<f32>>>,
-    },
-    /// Finds the norm of the mean gradient of a fixed round. The step stays open.
-    Measure(Box<Push>, oneshot::Sender<Result<f64>>),
-    /// Finds the mean of the sample weights that the members of a fixed round have.
-    Weigh(JobProgress, oneshot::Sender<Result<Option<f64>>>),
-    /// Makes all members of a fixed round skip their steps. This one stays open, and its buffers
-    /// are merged.
-    ReportOverflow(Box<Push>, oneshot::Sender<Result<()>>),
-    /// Waits until every member of a fixed round has come to its vote. The step stays open.
-    WaitForMembers(oneshot::Sender<Result<()>>),
-    /// Ends a step and pushes its gradients.
-    Push(Arc<Push>, InFlightGuard),
-    /// Ends the step with this clock without a push.
-    Skip(u64),
-}
-
-/// The gradients of a step.
-#[derive(Debug, Default)]
-pub(crate) struct Push {
-    pub(crate) clock: u64,
-    pub(crate) rows: Vec<(VariableId, Shared<u64>, SharedFloats)>,
-    /// The keys of the step's batch, of which those in `rows` are mostly views.
-    pub(crate) batch_keys: Option<Arc<BatchKeys>>,
-    pub(crate) dense: Vec<(VariableId, SharedFloats)>,
-    /// See [`PushBatch::summaries`].
-    pub(crate) summaries: BTreeMap<VariableId, Vec<f32>>,
-    pub(crate) compresses: bool,
-    pub(crate) missed_steps: u32,
-    pub(crate) covered: Covered,
-    /// See [`StepEnd::Pushed`].
-    pub(crate) held: usize,
-    pub(crate) lr_scales: LrScales,
-    /// Progress through the data before the step, in epochs.
-    pub(crate) epoch: f32,
-    /// The job's progress before the step, and what the step adds to it.
-    pub(crate) progress: JobProgress,
-    pub(crate) trained: Option<JobProgress>,
-    pub(crate) receipt: Arc<Receipt>,
 }
 
 /// Drives the pulls and pushes of one training loop or evaluation.
@@ -293,7 +240,6 @@ impl TrainPipeline {
         let step_barriers = !self.dense_once && !self.progress.is_shared();
         let mut scheduler = Scheduler::new(step_barriers, self.clock);
         let mut ramp = self.takes_slots.then(|| Ramp::new(&self.session, 1));
-        let replays = self.own_pushes.is_some();
         let mut keys_in_flight = self.keys_in_flight.take();
         let mut spare_slot = None;
         let mut pulls = FuturesOrdered::new();
@@ -439,75 +385,31 @@ impl TrainPipeline {
                             self.progress.complete(number, batch, since.elapsed());
                         }
                     }
-                    Some(Command::Measure(gradients, reply)) => {
+                    Some(Command::Round(command)) => {
+                        has_made_a_pass |= matches!(command, RoundCommand::ReportOverflow(..));
                         let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
-                        let norm = Box::pin(member.measure(&gradients)).await;
-                        _ = reply.send(with_session_error(&self.session, norm).await);
-                    }
-                    Some(Command::Weigh(weights, reply)) => {
-                        let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
-                        let mean = Box::pin(member.weigh(weights)).await;
-                        _ = reply.send(with_session_error(&self.session, mean).await);
-                    }
-                    Some(Command::ReportOverflow(buffers, reply)) => {
-                        has_made_a_pass = true;
-                        let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
-                        let reported = Box::pin(member.report_overflow(&buffers)).await;
-                        _ = reply.send(with_session_error(&self.session, reported).await);
-                    }
-                    Some(Command::WaitForMembers(reply)) => {
-                        let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
-                        let waited = Box::pin(member.wait_for_members()).await;
-                        _ = reply.send(with_session_error(&self.session, waited).await);
+                        Box::pin(command.serve(member)).await;
                     }
                     Some(Command::Push(push, in_flight)) => {
                         has_made_a_pass = true;
-                        let Some(mut step) = scheduler.on_push(push.clock) else { continue };
-                        step.batch.end = StepEnd::Pushed { held: push.held };
-                        // Submit pushes one at a time to keep them in step order.
-                        let round = step.round.as_ref().map_or((None, false), |contribution| {
-                            (Some(&contribution.round), contribution.retry)
-                        });
-                        let span = Span::client(&step.span.traceparent(), "push");
-                        // The mark of a step would make the shards drop the steps before it.
+                        let Some(step) = scheduler.on_push(push.clock) else { continue };
                         let is_in_order = !scheduler.has_open_before(push.clock);
-                        let is_marked = is_in_order && !push.covered.steps.is_empty();
-                        let kept_tasks = self.progress.keep_for_push();
-                        let is_too_late = is_marked && kept_tasks.is_none();
-                        let push = if is_too_late { push.without_gradients().into() } else { push };
-                        let pulled = step.pulled.clone();
-                        let receipt = replays.then(|| push.receipt.clone());
-                        if step.is_in_fixed_round {
-                            // No other step is open, so nothing else needs this task meanwhile.
-                            let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
-                            let outcome = member.update(&push, is_marked, &pulled, &span, &self.known_progress).await;
-                            let outcome = std::future::ready(Ok(step.span.check(span.check(outcome))?));
-                            let mut step = acknowledged((outcome, span), step, receipt, in_flight, kept_tasks).await?;
-                            // The wait for other members would hide which of them is slow.
-                            step.elapsed = step.elapsed.saturating_sub(clocks.waited() - waited_before_step);
-                            keys_in_flight.iter_mut().for_each(|keys| keys.acknowledge(step.number));
-                            let counted = scheduler.on_acknowledged(step, false);
-                            finished.extend(counted.map(|step| self.complete_step(step)));
+                        let (ending, push) = self.end_step(step, push, in_flight, is_in_order);
+                        if !ending.step.is_in_fixed_round {
+                            // Submit pushes one at a time to keep them in step order.
+                            pushes.push(ending.send(&push, &self.session).await?);
                             continue;
                         }
-                        let sent = push.send(&self.session, round, is_marked, pulled, &span).await;
-                        let ticket = step.span.check(span.check(sent))?;
-                        pushes.push(acknowledged((ticket, span), step, receipt, in_flight, kept_tasks));
+                        // No other step is open, so nothing else needs this task meanwhile.
+                        let member = Member { clocks: &mut *clocks, session: &self.session, has_tasks };
+                        let mut step = ending.end_round(&push, member, &self.known_progress).await?;
+                        // The wait for other members would hide which of them is slow.
+                        step.elapsed = step.elapsed.saturating_sub(clocks.waited() - waited_before_step);
+                        keys_in_flight.iter_mut().for_each(|keys| keys.acknowledge(step.number));
+                        let counted = scheduler.on_acknowledged(step, false);
+                        finished.extend(counted.map(|step| self.complete_step(step)));
                     }
-                    Some(Command::Lookup { table, keys, traceparent, reply }) => {
-                        let session = self.session.clone();
-                        let own_pushes = self.own_pushes.clone();
-                        let options = self.pull_options(traceparent);
-                        lookups.push(async move {
-                            if let Some(own_pushes) = own_pushes {
-                                own_pushes.wait_idle().await;
-                            }
-                            // The receiver is gone if the step was dropped in the meantime.
-                            let rows = pull(&session, &[(&table, &keys)], None, options).await;
-                            let rows = rows.map(|(mut rows, _)| rows.remove(0));
-                            _ = reply.send(with_session_error(&session, rows).await);
-                        });
-                    }
+                    Some(Command::Lookup(lookup)) => lookups.push(self.look_up(lookup)),
                 },
                 Some(pushed) = pushes.next() => {
                     let step: AckedStep = pushed?;
@@ -556,84 +458,9 @@ impl TrainPipeline {
     }
 }
 
-impl Push {
-    /// Returns what the learning rates depend on, without the multiplier of any variable.
-    pub(super) fn rate(&self) -> PushRate {
-        let JobProgress { steps, samples, .. } = self.progress;
-        PushRate { scale: 1.0, epoch: self.epoch, steps, samples }
-    }
-
-    /// Returns true if Adam counts this step even on the shards that get no row. A stale step does
-    /// not have PyTorch's result anyway, so it saves those messages.
-    pub(super) fn counts_on_all_shards(&self) -> bool {
-        self.missed_steps == 0
-    }
-
-    fn without_gradients(&self) -> Self {
-        Self { clock: self.clock, receipt: self.receipt.clone(), ..Self::default() }
-    }
-
-    /// Queues the gradients of the variables that are not frozen. A `retry` includes only those of
-    /// `round`, because the others were already applied. The push names its records only if it
-    /// `is_marked`.
-    pub(super) async fn send(
-        &self,
-        session: &Session,
-        (round, retry): (Option<&StepRound>, bool),
-        is_marked: bool,
-        pulled: Arc<PullPosition>,
-        span: &Span,
-    ) -> Result<PushTicket> {
-        let state = session.state();
-        let is_pushed = |variable: &VariableId| {
-            !state.view.variable(*variable).is_some_and(|variable| variable.spec.optimizer.frozen)
-                && round.is_none_or(|round| !retry || round.variables.contains(variable))
-        };
-        let rows = self.rows.iter().filter(|(variable, ..)| is_pushed(variable));
-        let rows = rows.map(|(variable, keys, gradients)| RowGradients {
-            variable: *variable,
-            keys,
-            gradients: gradients.into(),
-        });
-        let dense = self.dense.iter().filter(|(variable, _)| is_pushed(variable));
-        let dense = dense.map(|(variable, gradients)| DenseTensor {
-            variable: *variable,
-            floats: gradients.into(),
-        });
-        // Even a shard without any of its keys marks a batch. Otherwise the next worker would get
-        // it again, and could accumulate it with others, or apply it to a process group's weights.
-        let marks_all = is_marked && !self.covered.steps.is_empty();
-        let batch = PushBatch {
-            marked_shards: if marks_all { MarkedShards::All } else { MarkedShards::None },
-            clock: self.clock,
-            rows: rows.collect(),
-            arranged: self.batch_keys.as_ref().map(|batch| &batch.keys),
-            dense: dense.collect(),
-            values: Vec::new(),
-            assignments: Vec::new(),
-            round: round.cloned(),
-            read: Some(pulled),
-            began: self.covered.began,
-            steps: if is_marked { &self.covered.steps } else { &[] },
-            sequences: Some(self.receipt.sequences.clone()),
-            compresses: self.compresses,
-            summaries: self.summaries.iter().map(|(id, rows)| (*id, rows.as_slice())).collect(),
-            missed_steps: self.missed_steps,
-            counts_on_all_shards: self.counts_on_all_shards(),
-            lr_scales: self.lr_scales.clone(),
-            epoch: self.epoch,
-            progress: self.progress,
-            trained: self.trained,
-            traceparent: span.traceparent(),
-        };
-        span.int("downpour.rows", batch.rows.iter().map(|rows| rows.keys.len()).sum::<usize>());
-        Ok(session.push(&batch).await?)
-    }
-}
-
 impl PushStats {
     /// `own_parts` counts the worker's own records among the stale ones, if the step saw them.
-    pub(super) fn new(
+    pub(crate) fn new(
         outcome: &PushOutcome,
         own_parts: Option<u64>,
         ahead: u64,
@@ -732,32 +559,4 @@ async fn load(
         traceparent,
     };
     Ok((loaded, step))
-}
-
-/// Waits until the push of `step` is acknowledged.
-async fn acknowledged(
-    (ticket, push_span): (
-        impl Future<Output = std::result::Result<PushOutcome, ClientError>>,
-        Span,
-    ),
-    step: OpenStep,
-    receipt: Option<Arc<Receipt>>,
-    in_flight: InFlightGuard,
-    _kept_tasks: Option<Arc<()>>,
-) -> Result<AckedStep> {
-    let OpenStep { number, batch, since, ahead, slot, round, span, pulled, is_replayed, .. } = step;
-    let outcome = ticket.await.and_then(PushOutcome::applied_to_known_keys);
-    let outcome = span.check(push_span.check(outcome))?;
-    drop(slot);
-    let own_parts = receipt.as_ref().map(|receipt| receipt.sequences.parts_since(&pulled));
-    let mut stats = PushStats::new(&outcome, own_parts, ahead, round.is_some());
-    if let Some(own) = stats.replayed.as_mut().filter(|_| !is_replayed) {
-        stats.unreplayed = std::mem::take(own);
-    }
-    let late = outcome.late();
-    if let Some(receipt) = receipt {
-        _ = receipt.acknowledged.set(Instant::now());
-    }
-    let elapsed = since.elapsed();
-    Ok(AckedStep { number, batch, elapsed, stats, round, late, span, in_flight })
 }

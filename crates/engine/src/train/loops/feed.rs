@@ -7,11 +7,11 @@ use std::time::SystemTime;
 use downpour_features::{Encoded, Keys};
 
 use super::reader::ReaderEvent;
-use super::{Input, LoopOptions, OnNonFinite, Steps};
 use crate::batch::PreparedBatch;
 use crate::job::Job;
 use crate::spec::{Features, TableHandle};
 use crate::tasks::StartPosition;
+use crate::train::{Input, LoopOptions, OnNonFinite, Steps};
 use crate::{Error, Result};
 
 /// Announces the batches of a loop from [`Job::fed_loop`]. Dropping it ends the loop's data.

@@ -2,11 +2,11 @@
 
 use downpour_data::{DataCheck, LabelUse, LargeValues};
 
-use super::batch_size::epoch_samples;
 use super::loss_check::LossCheck;
-use super::{Steps, TrainBuilder};
 use crate::metrics::TrainedData;
 use crate::tasks::Tasks;
+use crate::train::loops::batch_size::epoch_samples;
+use crate::train::{Steps, TrainBuilder};
 use crate::{Error, Result};
 
 impl TrainBuilder {
@@ -23,7 +23,7 @@ impl TrainBuilder {
     }
 
     /// Tells the check for memorized IDs which data the loop trains.
-    pub(super) fn watch_memorizing(&self, data: &DataCheck, tasks: &Tasks) -> Result<()> {
+    pub(crate) fn watch_memorizing(&self, data: &DataCheck, tasks: &Tasks) -> Result<()> {
         let plan = tasks.plan();
         // Without a shuffle, the first samples of an epoch may just be easier than the last.
         let applies = plan.shuffled && !plan.is_stream() && !data.schema().labels().is_empty();
@@ -45,7 +45,7 @@ impl Steps {
     }
 
     /// Logs the warning that `judge` returns, unless the job has had one with the same cause.
-    pub(super) fn warn_of_loss(
+    pub(crate) fn warn_of_loss(
         &self,
         losses: &LossCheck,
         judge: impl FnOnce(Option<&LargeValues>) -> Option<String>,
@@ -65,7 +65,7 @@ impl Steps {
         }
     }
 
-    pub(super) fn check_training_loss(&self, has_ended: bool) {
+    pub(crate) fn check_training_loss(&self, has_ended: bool) {
         self.warn_of_memorizing();
         let mut losses = self.context.losses.lock();
         if self.context.trains && (losses.is_due() || has_ended) {
@@ -80,7 +80,7 @@ impl Steps {
     /// Decides what is still open after the job's last task. No worker may have seen all rows, so
     /// the one that finished the job reads the others. So does a run that had nothing left to do,
     /// which must not succeed where the previous one failed.
-    pub(super) fn check_unseen_data(&self) -> Result<()> {
+    pub(crate) fn check_unseen_data(&self) -> Result<()> {
         let (Some(data), false) = (&self.data, self.start_position.is_stream) else {
             return Ok(());
         };

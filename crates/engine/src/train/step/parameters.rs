@@ -8,11 +8,11 @@ use crate::batch::{BatchKeys, SharedFloats, TableSpan};
 
 /// The values that a loader's step brings to the model.
 pub struct Parameters {
-    /// The rows of the batch's keys. [`StepState::lookup`](super::StepState::lookup) has those of
+    /// The rows of the batch's keys. [`StepState::lookup`](crate::StepState::lookup) has those of
     /// any other keys.
     pub rows: BatchRows,
     /// The dense variables one after the other, in the order given to
-    /// [`StepState::new`](super::StepState::new), and the number of floats of each. `None` if the
+    /// [`StepState::new`](crate::StepState::new), and the number of floats of each. `None` if the
     /// model keeps its values.
     pub dense: Option<(Vec<f32>, Vec<usize>)>,
 }
@@ -24,7 +24,7 @@ pub struct BatchRows {
     pub keys: Arc<BatchKeys>,
     /// The rows of those keys, where their pull has left them.
     pub values: SharedFloats,
-    pub(super) batch: Arc<Encoded>,
+    pub(crate) batch: Arc<Encoded>,
 }
 
 impl BatchRows {

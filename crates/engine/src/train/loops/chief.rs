@@ -21,13 +21,13 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// Identifies a loop among all workers that run the same program.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(crate) struct Place {
     /// The number of times that the program has switched to other data, or 0 before any loop.
-    pub(super) switches: u64,
+    pub(crate) switches: u64,
     /// The epochs that the program has trained since the last switch, once this loop completes.
-    pub(super) epochs: u64,
+    pub(crate) epochs: u64,
     /// The key of the loop's run.
-    pub(super) run: u64,
+    pub(crate) run: u64,
 }
 
 /// Where the chief is, as seen by a worker between two loops.
@@ -56,20 +56,20 @@ impl Whereabouts {
 }
 
 /// A worker's step from one loop to the next.
-pub(super) struct Transition<'a> {
-    pub(super) last: Place,
-    pub(super) next: Place,
+pub(crate) struct Transition<'a> {
+    pub(crate) last: Place,
+    pub(crate) next: Place,
     /// The job's task queue before the next loop.
-    pub(super) queue: Option<&'a v1::TaskQueueView>,
+    pub(crate) queue: Option<&'a v1::TaskQueueView>,
     /// Whether the next loop would give the job new work.
-    pub(super) adds_work: bool,
+    pub(crate) adds_work: bool,
     /// Whether a chief that is absent may still be joining the job.
-    pub(super) expects_chief: bool,
+    pub(crate) expects_chief: bool,
 }
 
 /// This process's part in letting the chief begin each loop.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Precedence {
+pub(crate) struct Precedence {
     /// The last loop that this process has begun, if it is the chief.
     own: Option<Place>,
     /// Whether this worker has waited in vain, and has not met the chief in a loop since.
@@ -77,12 +77,12 @@ pub(super) struct Precedence {
 }
 
 impl Precedence {
-    pub(super) fn is_chief(&self) -> bool {
+    pub(crate) fn is_chief(&self) -> bool {
         self.own.is_some()
     }
 
     /// Makes this process the chief, and sets whether the others wait for it now.
-    pub(super) fn lead(&mut self, job: &Job, leads: bool) -> Result<()> {
+    pub(crate) fn lead(&mut self, job: &Job, leads: bool) -> Result<()> {
         let place = *self.own.get_or_insert_default();
         let duty = job.connection().claim(Work::Duty(DUTY.into()));
         job.cluster().block_on_interruptible(Box::pin(async {
@@ -96,7 +96,7 @@ impl Precedence {
     }
 
     /// If this process is the chief, tells the others that it has begun a loop.
-    pub(super) fn announce(&mut self, job: &Job, place: Place) -> Result<()> {
+    pub(crate) fn announce(&mut self, job: &Job, place: Place) -> Result<()> {
         if !self.is_chief() || job.stopping() {
             return Ok(());
         }
@@ -106,7 +106,7 @@ impl Precedence {
 
     /// Waits until this worker may start its next loop. Returns true if it follows the chief into
     /// that loop, and false if it goes on by itself.
-    pub(super) fn wait_for_chief(
+    pub(crate) fn wait_for_chief(
         &mut self,
         job: &Job,
         transition: &Transition<'_>,

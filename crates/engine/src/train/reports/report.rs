@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use downpour_client::Traffic;
 
-use super::Timing;
+use crate::train::Timing;
 
 /// The number of steps in a report on the recent past.
 const RECENT_STEPS: u32 = 8;
@@ -52,11 +52,11 @@ impl LoopReport {
         [reading, waiting, own - device, device]
     }
 
-    pub(super) fn is_link_full(&self) -> bool {
+    pub(crate) fn is_link_full(&self) -> bool {
         self.is_remote && self.traffic.is_link_full()
     }
 
-    pub(super) fn is_network_bound(&self) -> bool {
+    pub(crate) fn is_network_bound(&self) -> bool {
         self.bottleneck().0 == "network"
     }
 
@@ -112,7 +112,7 @@ impl fmt::Display for LoopReport {
 
 /// Builds the reports of a loop from the traffic of its session.
 #[derive(Debug, Default)]
-pub(super) struct Reporter {
+pub(crate) struct Reporter {
     total: LoopReport,
     /// The session's traffic that is not the loop's.
     other: Traffic,
@@ -123,22 +123,22 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    pub(super) fn new(session: Traffic, is_remote: bool, compresses: bool) -> Self {
+    pub(crate) fn new(session: Traffic, is_remote: bool, compresses: bool) -> Self {
         let total = LoopReport { is_remote, compresses, ..LoopReport::default() };
         Self { total, other: session, ..Self::default() }
     }
 
-    pub(super) fn total(&self) -> LoopReport {
+    pub(crate) fn total(&self) -> LoopReport {
         self.total
     }
 
     /// Leaves out the traffic since the last step.
-    pub(super) fn skip(&mut self, session: Traffic) {
+    pub(crate) fn skip(&mut self, session: Traffic) {
         self.other = session.since(self.total.traffic);
     }
 
     /// Adds a step. Returns a report on the recent ones if it is due.
-    pub(super) fn add(&mut self, step: Timing, session: Traffic) -> Option<LoopReport> {
+    pub(crate) fn add(&mut self, step: Timing, session: Traffic) -> Option<LoopReport> {
         self.total.timing = self.total.timing + step;
         self.total.traffic = session.since(self.other);
         self.recent = self.recent + step;

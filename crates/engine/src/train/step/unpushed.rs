@@ -10,9 +10,9 @@ use downpour_core::model::spec::{Shape, Variable};
 use downpour_core::protocol::clocks::CLOCK_SHARD;
 use downpour_core::protocol::consistency::Mode;
 
-use super::Step;
 use super::covered::Covered;
 use crate::batch::{BatchPlace, TableGradient};
+use crate::train::Step;
 
 /// The number of batches whose keys are kept, besides those that some shard has. A program may
 /// accumulate any number, or only look at them.
@@ -43,10 +43,10 @@ impl Batch {
 
 /// Batches in the order of reading.
 #[derive(Default)]
-pub(super) struct Unpushed(VecDeque<Batch>);
+pub(crate) struct Unpushed(VecDeque<Batch>);
 
 impl Unpushed {
-    pub(super) fn add(&mut self, step: &Step) {
+    pub(crate) fn add(&mut self, step: &Step) {
         self.0.push_back(Batch {
             place: step.place.clone(),
             samples: step.samples,
@@ -56,7 +56,7 @@ impl Unpushed {
     }
 
     /// Keeps the keys of the latest batch, which is that of `step`, for a step with other batches.
-    pub(super) fn keep_keys(&mut self, step: &Step) {
+    pub(crate) fn keep_keys(&mut self, step: &Step) {
         let Some(latest) = self.0.back_mut() else { return };
         let layout = step.layout();
         let features = layout.features.iter().zip(&step.batch().features);
@@ -68,40 +68,40 @@ impl Unpushed {
         }
     }
 
-    pub(super) fn remove_latest(&mut self) {
+    pub(crate) fn remove_latest(&mut self) {
         self.0.pop_back();
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns when the rows of the oldest batch were pulled.
-    pub(super) fn began(&self) -> Option<u64> {
+    pub(crate) fn began(&self) -> Option<u64> {
         self.0.front()?.began
     }
 
     /// Removes and returns all batches but the latest `held`.
-    pub(super) fn take(&mut self, held: usize) -> Self {
+    pub(crate) fn take(&mut self, held: usize) -> Self {
         Self(self.0.drain(..self.0.len().saturating_sub(held)).collect())
     }
 
     /// Returns true if a fault has left any of the batches on some of the shards.
-    pub(super) fn is_partly_applied(&self) -> bool {
+    pub(crate) fn is_partly_applied(&self) -> bool {
         self.0.iter().any(Batch::is_partly_applied)
     }
 
-    pub(super) fn covered(&self) -> Covered {
+    pub(crate) fn covered(&self) -> Covered {
         Covered::new(&Vec::from_iter(self.0.iter().map(|batch| batch.place.clone())))
     }
 
     /// Returns the samples that a push of these batches adds to the job's progress, unless the
     /// shard that counts them drops it.
-    pub(super) fn samples(&self) -> u64 {
+    pub(crate) fn samples(&self) -> u64 {
         match self.samples_on(CLOCK_SHARD.0 as usize, true) {
             [0, applied] => applied,
             [new, _] => new,
@@ -122,7 +122,7 @@ impl Unpushed {
     ///
     /// The sum does not tell what each batch has added to a value, so they share it by the number
     /// of their samples that have the row's key, or of all their samples for a dense weight.
-    pub(super) fn leave_out_applied(
+    pub(crate) fn leave_out_applied(
         &self,
         view: &JobView,
         tables: &mut [TableGradient],

@@ -10,18 +10,20 @@ use downpour_core::protocol::roster::Presence;
 use downpour_features::Encoded;
 use downpour_node::trace::Span;
 
-use super::covered::Covered;
-use super::metrics_log::MetricsLogger;
-use super::pipeline::{Push, PushStats, clock_after};
+use super::pipeline::{PushStats, clock_after};
 use super::rounds::Member;
-use super::step::{Context, GradientSource, NOT_FINITE};
-use super::{OnNonFinite, traces};
 use crate::Result;
 use crate::batch::{TableGradient, pull};
 use crate::connection::with_session_error;
 use crate::job::Job;
 use crate::spec::TableHandle;
 use crate::tasks::TrainProgress;
+use crate::train::OnNonFinite;
+use crate::train::reports::metrics_log::MetricsLogger;
+use crate::train::reports::traces;
+use crate::train::step::covered::Covered;
+use crate::train::step::push::Push;
+use crate::train::step::{Context, GradientSource, NOT_FINITE};
 
 /// A loop of [`pull`](ManualLoop::pull) and [`push`](ManualLoop::push) calls, returned by
 /// [`Job::manual_loop`]. Each step sees all of this worker's earlier pushes.
@@ -31,7 +33,7 @@ use crate::tasks::TrainProgress;
 /// the others wait for this one until it calls [`ManualLoop::finish`] or leaves the job.
 pub struct ManualLoop {
     job: Job,
-    pub(super) context: Context,
+    pub(crate) context: Context,
     clocks: Clock,
     /// The permission for the current step. `None` while other workers do not wait for this one.
     grant: Option<StepInfo>,
@@ -41,7 +43,7 @@ pub struct ManualLoop {
     ramp: Option<Ramp>,
     clock: u64,
     /// The job's progress through its data in epochs, if another process reads the data.
-    pub(super) epoch: f32,
+    pub(crate) epoch: f32,
     /// True until the first push.
     adopt_job_clock: bool,
     /// False for the steps of a loader, which has its own check.
@@ -61,7 +63,7 @@ pub struct ManualLoop {
 
 impl Job {
     /// Prepares the job for a loop on the caller's data. Returns the loop's logger and first clock.
-    pub(super) fn start_own_loop(&self) -> Result<(MetricsLogger, u64)> {
+    pub(crate) fn start_own_loop(&self) -> Result<(MetricsLogger, u64)> {
         self.optimizers().require_schedules_in_steps("a loop on the program's own batches")?;
         self.finish_warm_start()?;
         self.connection().require_whole_model()?;
@@ -70,15 +72,15 @@ impl Job {
         self.optimizers().set_plateau_scale(1.0);
         let TrainProgress { clock, samples } = self.loops().progress();
         self.log_loop_start(clock, None);
-        let every = super::TrainBuilder::LOG_EVERY_DEFAULT;
+        let every = crate::train::TrainBuilder::LOG_EVERY_DEFAULT;
         Ok((MetricsLogger::new((None, false), every, self, (clock, samples), None)?, clock))
     }
 
     /// Starts a loop on batches that rank 0 of a process group reads. That rank's loop has prepared
     /// the job.
-    pub(super) fn following_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
+    pub(crate) fn following_loop(&self, on_nonfinite: OnNonFinite) -> Result<ManualLoop> {
         let TrainProgress { clock, samples } = self.loops().progress();
-        let every = super::TrainBuilder::LOG_EVERY_DEFAULT;
+        let every = crate::train::TrainBuilder::LOG_EVERY_DEFAULT;
         let metrics = MetricsLogger::new((None, false), every, self, (clock, samples), None)?;
         self.loops().read_job_progress()?;
         ManualLoop::new(self, metrics, on_nonfinite, clock)
@@ -105,7 +107,7 @@ impl Job {
 
 impl ManualLoop {
     /// Creates a loop that takes no slots, and leaves the job's optimizers as they are.
-    pub(super) fn new(
+    pub(crate) fn new(
         job: &Job,
         metrics: MetricsLogger,
         on_nonfinite: OnNonFinite,
@@ -170,7 +172,7 @@ impl ManualLoop {
     /// Ends the step: pushes its gradients, waits until they take effect and the next step may
     /// start, and pulls the [dense weights](ManualLoop::weights). `samples` is added to the
     /// [job's progress](Job::progress). The other arguments are those of
-    /// [`Step::push`](super::Step::push).
+    /// [`Step::push`](crate::Step::push).
     ///
     /// # Errors
     /// Fails if the push or the pull fails. If the loss or a gradient is not finite, the loop's
@@ -186,7 +188,7 @@ impl ManualLoop {
     }
 
     /// Like [`ManualLoop::push`], for gradients of batches that a loader has read.
-    pub(super) fn push_covering(
+    pub(crate) fn push_covering(
         &mut self,
         covered: Covered,
         samples: u64,
@@ -268,7 +270,7 @@ impl ManualLoop {
         Ok(self.run(Self::start_step)?.is_in_fixed_round())
     }
 
-    /// See [`Step::averaged_norm`](super::Step::averaged_norm).
+    /// See [`Step::averaged_norm`](crate::Step::averaged_norm).
     ///
     /// # Errors
     /// Fails if a member does not come, or the cluster is unreachable.
@@ -284,7 +286,7 @@ impl ManualLoop {
         self.run(async |this| this.member().measure(&gradients).await)
     }
 
-    /// See [`Step::report_overflow`](super::Step::report_overflow).
+    /// See [`Step::report_overflow`](crate::Step::report_overflow).
     ///
     /// # Errors
     /// Fails as [`ManualLoop::averaged_norm`] does.
@@ -297,13 +299,13 @@ impl ManualLoop {
         self.run(async |this| this.member().report_overflow(&buffers).await)
     }
 
-    /// See [`StepState::wait_for_members`](super::StepState::wait_for_members).
-    pub(super) fn wait_for_members(&mut self) -> Result<()> {
+    /// See [`StepState::wait_for_members`](crate::StepState::wait_for_members).
+    pub(crate) fn wait_for_members(&mut self) -> Result<()> {
         self.run(async |this| this.member().wait_for_members().await)
     }
 
     /// Returns the mean of the sample weights of all members of the current fixed round.
-    pub(super) fn weigh(&mut self, weights: JobProgress) -> Result<Option<f64>> {
+    pub(crate) fn weigh(&mut self, weights: JobProgress) -> Result<Option<f64>> {
         self.run(async |this| this.member().weigh(weights).await)
     }
 
@@ -330,7 +332,7 @@ impl ManualLoop {
         self.leave(Presence::Finished)
     }
 
-    pub(super) fn leave(&mut self, presence: Presence) -> Result<()> {
+    pub(crate) fn leave(&mut self, presence: Presence) -> Result<()> {
         self.interrupt()?;
         self.run(async |this| Ok(this.clocks.leave_as(presence).await?))
     }
