@@ -40,6 +40,10 @@ INPUTS = [
     for name, data in ROWS.items()
 ]
 REQUEST = json.dumps({"inputs": INPUTS}).encode()
+#: No server has cached the rows of these users.
+UNCACHED = json.dumps(
+    {"inputs": [INPUTS[0] | {"data": list(range(10**6, 10**6 + 120))}, *INPUTS[1:]]}
+).encode()
 
 
 class Trainer:
@@ -194,9 +198,9 @@ class Group:
         except OSError as error:
             return 0, str(error)
 
-    def infer(self, member: int) -> tuple[str, list[float] | str]:
+    def infer(self, member: int, request: bytes = REQUEST) -> tuple[str, list[float] | str]:
         """Returns the version and the scores, or else the status and the error."""
-        status, text = self.call(member, "/v2/models/ctr/infer", REQUEST)
+        status, text = self.call(member, "/v2/models/ctr/infer", request)
         if status != 200:
             return str(status), text
         response = json.loads(text)
@@ -355,8 +359,11 @@ def test_group_equals_one_server_or_answers_503(trainer: Trainer, tmp_path: Path
         group.stop(2, signal.SIGKILL)
         assert [group.infer(member) for member in (0, 1, 3)] == [expected] * 3
         group.stop(1, signal.SIGKILL)
-        status, error = group.infer(0)
+        status, error = group.infer(0, UNCACHED)
         assert status == "503" and "no copy of slice 2" in error and group.addresses[1] in error
+        # Cached rows are served only until a poll misses their holders.
+        eventually(lambda: group.infer(0) != expected)
+        assert group.infer(0)[0] == "503"
         assert group.is_ready(0)
 
         # The only holders of slice 2 come back with another size of group, and another model.
@@ -466,7 +473,8 @@ def disturb(group: Group, clients: Clients, cable: threading.Event, location: Pa
             group.stop(member, signal.SIGKILL)
         end = time.monotonic() + 7
         while time.monotonic() < end:
-            assert [group.infer(member)[0] for member in (0, 3)] == ["503"] * 2
+            assert [group.infer(member, UNCACHED)[0] for member in (0, 3)] == ["503"] * 2
+        assert [group.infer(member)[0] for member in (0, 3)] == ["503"] * 2
         for member in (1, 2):
             restart(member)
         clients.see_new_versions(1)

@@ -1,8 +1,8 @@
 //! Gets the rows of a batch that are not in memory, before the batch is scored.
 //!
 //! [`Predictor::fetch`] collects the distinct keys of each table that is not wholly in memory. It
-//! reads those that this process holds, and asks a [`RowSource`] for the others. Scoring then takes
-//! the rows of such a table only from the result.
+//! reads those that this process holds, and asks a [`RowSource`] for the others, unless it has sent
+//! them before. Scoring then takes the rows of such a table only from the result.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use downpour_features::pool::PADDING_KEY;
 use futures::future::{BoxFuture, try_join};
 use tokio::task::coop::unconstrained;
 
-use crate::table::{Changes, Row, Table};
+use crate::peer_rows::PeerRows;
+use crate::table::{Budget, Changes, Row, Table};
 use crate::{Encoded, Error, Predictor, Result};
 
 /// Some keys of one table.
@@ -43,6 +44,13 @@ pub trait RowSource: Send + Sync {
     /// # Errors
     /// Fails with [`Error::Unavailable`] if any row cannot be obtained.
     fn fetch<'a>(&'a self, wanted: &'a [TableKeys]) -> BoxFuture<'a, Result<Vec<TableRows>>>;
+
+    /// Returns true if all rows of this version could be fetched now, as far as is known. Only then
+    /// are earlier answers used again, so that a process that is cut off from the others does not
+    /// go on serving a version that they have replaced.
+    fn is_reachable(&self) -> bool {
+        false
+    }
 }
 
 /// The rows that were fetched for one run.
@@ -69,7 +77,6 @@ impl FetchedRows {
                 return Err(malformed());
             }
             let fetched = &mut self.tables[*table];
-            fetched.reserve(keys.len(), dim);
             let mut values = values.chunks_exact(dim);
             for (&key, &is_found) in keys.iter().zip(found) {
                 match is_found.then(|| values.next()).flatten() {
@@ -87,7 +94,7 @@ impl Predictor {
     /// not inherit the source.
     #[must_use]
     pub fn with_source(&self, source: Arc<dyn RowSource>) -> Self {
-        Self {
+        let mut model = Self {
             shared: self.shared.clone(),
             version: self.version.clone(),
             created_ms: self.created_ms,
@@ -96,8 +103,16 @@ impl Predictor {
             splits: self.splits.clone(),
             ids: self.ids.clone(),
             profile: self.profile.clone(),
-            source: Some(source),
-        }
+            peers: None,
+        };
+        model.connect(source);
+        model
+    }
+
+    pub(crate) fn connect(&mut self, source: Arc<dyn RowSource>) {
+        // The model would not have loaded with an invalid budget.
+        let bytes_max = Budget::of_process().map_or(0, Budget::peer_bytes);
+        self.peers = Some(PeerRows::new(source, self.tables.len(), bytes_max));
     }
 
     /// Reads rows that this process holds, and returns one answer for each of `wanted`.
@@ -144,24 +159,38 @@ impl Predictor {
         rows: &mut FetchedRows,
     ) -> Result<()> {
         rows.tables.resize_with(self.tables.len(), Changes::default);
-        let (own, others) = self.collect_keys(&lookups, rows);
+        let (own, mut others) = self.collect_keys(&lookups, rows);
+        let dim = |wanted: &TableKeys| self.tables[wanted.table].dim;
+        let cache = self.peers.as_ref().filter(|peers| peers.source.is_reachable());
+        if let Some(cache) = cache {
+            others.retain_mut(|wanted| {
+                let fetched = &mut rows.tables[wanted.table];
+                cache.take(wanted, dim(wanted), fetched);
+                !wanted.keys.is_empty()
+            });
+        }
         let from_source = async {
-            match &self.source {
+            match &self.peers {
                 _ if others.is_empty() => Ok(Vec::new()),
-                Some(source) => source.fetch(&others).await,
+                Some(peers) => peers.source.fetch(&others).await,
                 None => Err(Error::Unavailable("other servers hold some of the rows".into())),
             }
         };
         let (other_rows, own_rows) = try_join(from_source, self.read_rows(&own)).await?;
         rows.add(self, &own, &own_rows)?;
-        rows.add(self, &others, &other_rows)
+        rows.add(self, &others, &other_rows)?;
+        if let Some(cache) = cache {
+            others.iter().for_each(|sent| cache.keep(sent, dim(sent), &rows.tables[sent.table]));
+        }
+        Ok(())
     }
 
-    /// Returns the distinct keys that `rows` lacks: those that this process holds, and the others.
+    /// Makes room for the distinct keys that `rows` lacks, and returns them: those that this
+    /// process holds, and the others.
     fn collect_keys(
         &self,
         lookups: &[(usize, &[u64])],
-        rows: &FetchedRows,
+        rows: &mut FetchedRows,
     ) -> (Vec<TableKeys>, Vec<TableKeys>) {
         let mut by_table = vec![Vec::<u64>::new(); self.tables.len()];
         for &(table, keys) in lookups {
@@ -175,9 +204,10 @@ impl Predictor {
             keys.sort_unstable();
             keys.dedup();
             keys.retain(|&key| key != PADDING_KEY && rows.get(index, key, table.dim).is_none());
-            let (held, foreign): (Vec<u64>, Vec<u64>) =
-                keys.into_iter().partition(|&key| table.holds(key));
-            for (wanted, keys) in [(&mut own, held), (&mut others, foreign)] {
+            rows.tables[index].reserve(keys.len(), table.dim);
+            let mut held = Vec::with_capacity(keys.len());
+            held.extend(keys.extract_if(.., |key| table.holds(*key)));
+            for (wanted, keys) in [(&mut own, held), (&mut others, keys)] {
                 if !keys.is_empty() {
                     wanted.push(TableKeys { table: index, keys });
                 }

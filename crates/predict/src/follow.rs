@@ -341,7 +341,9 @@ impl Follower {
                 _ => self.export(repository, &target).await?,
             },
         };
-        model.source = self.group.as_ref().map(|(_, connect)| connect(&model));
+        if let Some((_, connect)) = &self.group {
+            model.connect(connect(&model));
+        }
         let model = Arc::new(model);
         let replaced = self.current.replace(model.clone());
         // Unmapping large tables takes a while.
@@ -632,7 +634,7 @@ impl Delta {
             splits: Default::default(),
             ids,
             profile,
-            source: None,
+            peers: None,
         };
         model.reserve_like(&base);
         Ok(model)

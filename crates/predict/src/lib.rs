@@ -29,6 +29,7 @@ mod fetch;
 mod follow;
 mod ids;
 pub mod onnx;
+mod peer_rows;
 mod predictor;
 pub mod recommend;
 mod runtime;

@@ -28,9 +28,10 @@ use crate::fetch::block_on;
 use crate::ids::{IdNetwork, Stage};
 use crate::onnx::proto::has_external_data;
 use crate::onnx::{DATA_FILE, Files, Source};
+use crate::peer_rows::PeerRows;
 use crate::runtime::Network;
 use crate::table::{Budget, Table};
-use crate::{Column, Error, Graph, Output, Report, Result, RowSource, Tally, sides};
+use crate::{Column, Error, Graph, Output, Report, Result, Tally, sides};
 
 /// The number of rows that [`Predictor::predict`] encodes at a time.
 const CHUNK_ROWS: usize = 1024;
@@ -48,7 +49,7 @@ pub struct Predictor {
     pub(crate) splits: candidates::Splits,
     pub(crate) ids: Option<Arc<IdNetwork>>,
     pub(crate) profile: Arc<Profile>,
-    pub(crate) source: Option<Arc<dyn RowSource>>,
+    pub(crate) peers: Option<PeerRows>,
 }
 
 /// Rows whose embeddings are all in memory, so that scoring them waits for nothing. See
@@ -235,7 +236,7 @@ impl Predictor {
             splits: Default::default(),
             ids,
             profile: profile.into(),
-            source: None,
+            peers: None,
         })
     }
 

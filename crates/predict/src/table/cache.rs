@@ -21,6 +21,9 @@ const ROW_MEMORY: &str = "DOWNPOUR_ROW_MEMORY";
 const SHARED_CACHE_BYTES_MAX: u64 = 256 << 20;
 /// The tables that are used in place beside a cache take at most this part of its size.
 const SMALL_TABLES_DIVISOR: u64 = 4;
+/// The most that a version keeps of its peers' rows. A server may hold a few versions.
+const PEER_BYTES_MAX: u64 = 64 << 20;
+const PEER_DIVISOR: u64 = 4;
 /// The number of rows in a set.
 const WAYS: usize = 16;
 /// The number of times that the hand can pass a row without evicting it.
@@ -70,6 +73,11 @@ impl Budget {
             )
         };
         text.trim().parse().map(Self::new).map_err(invalid)
+    }
+
+    /// Returns the memory for the rows that a version has got from other servers.
+    pub(crate) fn peer_bytes(self) -> usize {
+        (self.cache_bytes / PEER_DIVISOR).min(PEER_BYTES_MAX) as usize
     }
 
     /// Gives `tables` a cache, unless they fit in memory. The smallest ones are still used in

@@ -1,6 +1,9 @@
 //! Tests of models whose rows are on disk or in another process.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use arrow_array::{ArrayRef, Float64Array, StringArray};
 use arrow_schema::Field;
@@ -9,6 +12,8 @@ use futures::future::BoxFuture;
 
 use super::{Fixture, SAMPLES, Sample, batch, in_parts, load, scores};
 use crate::export::Options;
+use crate::fetch::FetchedRows;
+use crate::peer_rows::PeerRows;
 use crate::table::Budget;
 use crate::{Error, Predictor, Result, RowSource, RowType, TableKeys, TableRows};
 
@@ -153,4 +158,80 @@ async fn rows_of_a_peer_are_exact_or_an_error() {
         assert!(matches!(model.predict(&batch(SAMPLES)), Err(Error::Unavailable(_))));
         assert!(matches!(model.run_for_user(&columns, None), Err(Error::Unavailable(_))));
     }
+}
+
+/// A peer that counts the keys that it is asked for.
+struct CountingPeer {
+    model: Arc<Predictor>,
+    is_up: AtomicBool,
+    keys: AtomicUsize,
+}
+
+impl CountingPeer {
+    fn new(model: &Arc<Predictor>) -> Arc<Self> {
+        Arc::new(Self { model: model.clone(), is_up: true.into(), keys: 0.into() })
+    }
+
+    fn take_count(&self) -> usize {
+        self.keys.swap(0, Relaxed)
+    }
+}
+
+impl RowSource for CountingPeer {
+    fn fetch<'a>(&'a self, wanted: &'a [TableKeys]) -> BoxFuture<'a, Result<Vec<TableRows>>> {
+        self.keys.fetch_add(wanted.iter().map(|own| own.keys.len()).sum(), Relaxed);
+        match self.is_reachable() {
+            true => Box::pin(self.model.read_rows(wanted)),
+            false => Peer::Down.fetch(wanted),
+        }
+    }
+
+    fn is_reachable(&self) -> bool {
+        self.is_up.load(Relaxed)
+    }
+}
+
+/// Returns an export as one server has it, and as a server that holds none of its rows does.
+async fn whole_and_empty(fixture: &Fixture) -> (Arc<Predictor>, Predictor) {
+    let (whole, _) = fixture.export("model", Options::default()).await.unwrap();
+    let mut empty = load(&fixture.path("model")).unwrap();
+    empty.tables.iter_mut().for_each(|table| table.slice = Some(Arc::new(|_| false)));
+    (whole, empty)
+}
+
+#[tokio::test]
+async fn rows_of_a_reachable_peer_are_reused_for_one_version() {
+    let fixture = Fixture::new().await;
+    let (whole, empty) = whole_and_empty(&fixture).await;
+    let peer = CountingPeer::new(&whole);
+    let joined = empty.with_source(peer.clone());
+    assert_eq!(scores(&joined), scores(&whole));
+    let keys = peer.take_count();
+    assert!(keys > 0);
+    assert_eq!((scores(&joined), peer.take_count()), (scores(&whole), 0));
+    let next = joined.with_source(peer.clone());
+    assert_eq!((scores(&next), peer.take_count()), (scores(&whole), keys));
+
+    peer.is_up.store(false, Relaxed);
+    assert!(matches!(joined.predict(&batch(SAMPLES)), Err(Error::Unavailable(_))));
+}
+
+#[tokio::test]
+async fn small_table_stays_cached_while_a_large_one_overflows() {
+    let fixture = Fixture::new().await;
+    let (whole, mut model) = whole_and_empty(&fixture).await;
+    let peer = CountingPeer::new(&whole);
+    model.peers = Some(PeerRows::new(peer.clone(), model.tables.len(), 4096));
+    let asked_for = async |table: usize, keys: Range<u64>| {
+        let keys = Vec::from_iter(keys);
+        model.fetch_rows(vec![(table, &keys)], &mut FetchedRows::default()).await.unwrap();
+        peer.take_count()
+    };
+    assert_eq!(asked_for(0, 0..10).await, 10);
+    for first in (0..1000).step_by(10) {
+        assert_eq!(asked_for(1, first..first + 10).await, 10);
+        assert_eq!(asked_for(0, 0..10).await, 0);
+    }
+    // An unseen key takes 16 bytes.
+    assert!(asked_for(1, 0..1000).await >= 1000 - 4096 / 16);
 }

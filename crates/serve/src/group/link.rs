@@ -96,13 +96,19 @@ impl Link {
 
     /// Returns a rank that is lower for a peer that is more likely to send rows of a version.
     pub(super) fn rank(&self, model: usize, version: &str) -> u8 {
-        let health = self.health.load();
-        let Health::Live(status) = &**health else { return 3 };
-        let mut held = status.models.get(model).into_iter().flat_map(|report| &report.held);
-        match held.any(|held| held == version) {
-            true => self.is_suspect.load(Ordering::Relaxed).into(),
-            false => 2,
+        match self.holds(model, version) {
+            Some(true) => self.is_suspect.load(Ordering::Relaxed).into(),
+            Some(false) => 2,
+            None => 3,
         }
+    }
+
+    /// Returns whether the peer had a version at the last poll, if it has answered that.
+    pub(super) fn holds(&self, model: usize, version: &str) -> Option<bool> {
+        let health = self.health.load();
+        let Health::Live(status) = &**health else { return None };
+        let mut held = status.models.get(model).into_iter().flat_map(|report| &report.held);
+        Some(held.any(|held| held == version))
     }
 
     /// Sends a request that may safely be repeated. The caller sets the deadline.

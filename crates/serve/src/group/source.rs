@@ -73,6 +73,13 @@ impl RowSource for Source {
             Ok(answers)
         })
     }
+
+    fn is_reachable(&self) -> bool {
+        let Peers { placement, links, .. } = &*self.peers;
+        let holds = |member: u32| links[member as usize].holds(self.model, &self.version);
+        let is_held = |slice| placement.holders(slice).any(|member| holds(member) == Some(true));
+        placement.other_slices().all(is_held)
+    }
 }
 
 impl Source {
