@@ -60,6 +60,27 @@ def test_each_side_gives_the_vectors_of_recommend(export):
         model.predict(CATALOG, outputs=["score", "item"])
 
 
+def test_one_user_with_many_items_has_the_same_vectors(export, tmp_path):
+    items = CATALOG[:50]
+    shared = {"seen": HISTORIES[1:2], **items.to_dict("list")}
+    types = {"seen": "INT64", "item": "INT64", "offer.price": "FP64"}
+    inputs = [
+        {"name": name, "datatype": types[name], "shape": [len(data)], "data": data}
+        for name, data in shared.items()
+    ]
+    outputs = ["score", "user", "item"]
+    expected = downpour.load(export).predict(
+        items.assign(seen=HISTORIES[1:2] * 50), outputs=outputs
+    )
+    with serve(tmp_path / "log", f"--model={export}") as addresses:
+        # The first request also checks the division of the network.
+        for asked in [outputs, outputs, ["user", "item"], ["item"], ["score", "item"]]:
+            request = {"inputs": inputs, "outputs": [{"name": name} for name in asked]}
+            answer = call(addresses[-1], "/v2/models/vectors/infer", json.dumps(request).encode())
+            for name, output in zip(asked, json.loads(answer)["outputs"], strict=True):
+                assert output["data"] == pytest.approx(np.stack(expected[name]).ravel(), abs=1e-5)
+
+
 def test_psctl_reads_and_reports_one_side(export, tmp_path):
     CATALOG.to_csv(tmp_path / "items.csv", index=False)
     command = ["psctl", "-o", "json", "predict", f"--model={export}", "--data=items.csv"]

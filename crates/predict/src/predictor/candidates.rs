@@ -113,6 +113,32 @@ impl Predictor {
         let Some(candidates) = self.encode_for_user(columns)? else {
             return self.fetch_batches(Vec::new()).await;
         };
+        self.fetch_encoded(candidates).await
+    }
+
+    /// Like [`Predictor::fetch`], for rows that all have the same values in the columns `users`.
+    pub(crate) async fn fetch_sharing(&self, all: Encoded, users: &[&str]) -> Result<Ready<'_>> {
+        if users.is_empty() || all.rows() < 2 {
+            return self.fetch_batches(vec![Cow::Owned(all)]).await;
+        }
+        let first = all.select(self.schema(), &[0]);
+        let (shared, shared_numbers) = self.made_of(users);
+        self.fetch_encoded(Candidates { first, all, shared, shared_numbers }).await
+    }
+
+    /// Returns for each feature, and for each number, whether it needs no columns but `users`.
+    fn made_of(&self, users: &[&str]) -> (Vec<bool>, Vec<bool>) {
+        let schema = self.schema();
+        let features = schema.features().iter().enumerate().map(|(index, feature)| {
+            !schema.uses_feature(&feature.name)
+                || schema.columns_with(index).iter().all(|name| users.contains(name))
+        });
+        let is_shared =
+            |number: &Number| users.contains(&&*number.column) || !schema.uses_number(number);
+        (features.collect(), schema.numbers().iter().map(is_shared).collect())
+    }
+
+    async fn fetch_encoded(&self, candidates: Candidates) -> Result<Ready<'_>> {
         if candidates.all.rows() == 1 || self.ids.is_some() {
             return self.fetch_batches(vec![Cow::Owned(candidates.all)]).await;
         }
@@ -139,9 +165,7 @@ impl Predictor {
             return Ok(None);
         }
         check_repetition(columns, rows)?;
-        let users = columns.iter().filter(|(_, array)| array.len() == 1);
-        let users = Vec::from_iter(users.map(|(field, _)| field.name().as_str()));
-        self.encode_candidates(columns, &users, rows).map(Some)
+        self.encode_candidates(columns, &with_one_row(columns), rows).map(Some)
     }
 
     pub(super) fn score_candidates(
@@ -172,16 +196,12 @@ impl Predictor {
         rows: usize,
     ) -> Result<Candidates> {
         let schema = self.schema();
-        let mut shared = Vec::new();
+        let (shared, shared_numbers) = self.made_of(users);
         // These columns are read for every row, for example as part of a cross with the item.
         let mut repeated = Vec::from_iter(schema.numbers().iter().map(|number| &*number.column));
         for (index, feature) in schema.features().iter().enumerate() {
-            let names = schema.columns_with(index);
-            let is_unused = !schema.uses_feature(&feature.name);
-            let is_shared = is_unused || names.iter().all(|name| users.contains(name));
-            shared.push(is_shared);
-            if !is_shared || feature.weight_column().is_some() {
-                repeated.extend(names);
+            if !shared[index] || feature.weight_column().is_some() {
+                repeated.extend(schema.columns_with(index));
             }
         }
         // The lists of a history must have equal lengths, so one is never repeated alone.
@@ -231,9 +251,6 @@ impl Predictor {
                 }
             }
         }
-        let is_shared =
-            |number: &Number| users.contains(&&*number.column) || !schema.uses_number(number);
-        let shared_numbers = schema.numbers().iter().map(is_shared).collect();
         Ok(Candidates { first, all, shared, shared_numbers })
     }
 
@@ -253,12 +270,17 @@ impl Predictor {
             return results;
         }
         let expected = whole(lookups)?;
-        let is_close = |(a, b): (&f32, &f32)| (a - b).abs() <= TOLERANCE * b.abs().max(1.0);
-        _ = parts.is_exact.set(results.is_ok_and(|results| {
+        let is_close = |(a, b): (&f32, &f32)| {
+            // The vector of a side that was left out may be NaN.
+            (a - b).abs() <= TOLERANCE * b.abs().max(1.0) || (a.is_nan() && b.is_nan())
+        };
+        let results = results.ok().filter(|results| {
             let mut outputs = results.iter().zip(&expected);
             outputs.all(|(a, b)| a.len() == b.len() && a.iter().zip(b).all(is_close))
-        }));
-        Ok(expected)
+        });
+        _ = parts.is_exact.set(results.is_some());
+        // The first request gets the same bits as the later ones.
+        Ok(results.unwrap_or(expected))
     }
 
     fn run_parts(
@@ -318,6 +340,12 @@ impl Predictor {
         self.shared.damage.check()?;
         Ok(values)
     }
+}
+
+/// Returns the names of the columns whose one row applies to all rows.
+pub(super) fn with_one_row(columns: &[(Field, ArrayRef)]) -> Vec<&str> {
+    let users = columns.iter().filter(|(_, array)| array.len() == 1);
+    users.map(|(field, _)| field.name().as_str()).collect()
 }
 
 /// Copies a part of `row` into all rows of a row-major matrix.

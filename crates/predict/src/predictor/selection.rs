@@ -10,7 +10,7 @@ use downpour_data::encode_from_file;
 use downpour_features::{Chunk, Encoded, Split};
 use downpour_model::signature::Side;
 
-use super::candidates::check_repetition;
+use super::candidates::{check_repetition, with_one_row};
 use super::{Predictions, Predictor, Ready, SOURCE, Work};
 use crate::fetch::{FetchedRows, block_on};
 use crate::recommend::skippable_histories;
@@ -139,17 +139,30 @@ impl Predictor {
         rows: Encoded,
         tally: Option<&mut Tally>,
     ) -> Result<Predictions> {
-        block_on(self.fetch_selected(selection, rows))?.run(tally)
+        block_on(self.fetch_selected(selection, rows, &[]))?.run(tally)
     }
 
-    async fn fetch_selected(&self, selection: Selection, rows: Encoded) -> Result<Selected<'_>> {
+    /// What depends only on the `repeated` columns and those that are left out is computed once.
+    async fn fetch_selected(
+        &self,
+        selection: Selection,
+        rows: Encoded,
+        repeated: &[&str],
+    ) -> Result<Selected<'_>> {
+        let names = self.columns().iter().map(|column| column.name.as_str());
+        let (equal, varying): (Vec<_>, Vec<_>) =
+            names.partition(|name| repeated.contains(name) || !selection.needs(self, name));
+        let is_of_item = |name: &&str| self.signature().sides.get(*name) == Some(&Side::Item);
         let has_score = !selection.is_one_sided() && self.score_of_vectors().is_some();
         // A second run keeps the tally the same with and without `user`.
-        let known = match selection.user.is_some() || has_score {
-            true => self.fetch_known(&[&rows]).await?,
-            false => None,
+        let known = if selection.user.is_none() && !has_score {
+            None
+        } else if rows.rows() > 1 && varying.iter().all(is_of_item) {
+            self.fetch_known(&[&rows.select(self.schema(), &[0])]).await?
+        } else {
+            self.fetch_known(&[&rows]).await?
         };
-        let all = self.fetch_batches(vec![Cow::Owned(rows)]).await?;
+        let all = self.fetch_sharing(rows, &equal).await?;
         Ok(Selected { all, known, is_counted: true })
     }
 
@@ -245,7 +258,8 @@ impl Predictor {
         }
         let rows = self.encode_repeated(selection, columns)?;
         // Boxing keeps the future of every other request small.
-        let mut selected = Box::pin(self.fetch_selected(selection, rows)).await?;
+        let repeated = with_one_row(columns);
+        let mut selected = Box::pin(self.fetch_selected(selection, rows, &repeated)).await?;
         selected.is_counted = !selection.is_one_sided();
         let work = Work::Selected(selected.into());
         Ok(Ready { model: self, work, fetched: self.shared.feed.start() })

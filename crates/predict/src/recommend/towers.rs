@@ -11,6 +11,7 @@ use downpour_features::{Chunk, Encoded, Encoder};
 use downpour_model::signature::Side;
 
 use super::known;
+use crate::fetch::block_on;
 use crate::sides::{SIDES, VECTORS, vector_outputs};
 use crate::{ColumnKind, Error, Predictions, Predictor, Result, Tally, onnx};
 
@@ -161,14 +162,22 @@ impl<'a> Towers<'a> {
         rows: &Rows,
         tally: &mut Tally,
     ) -> Result<(Encoded, Vec<f32>)> {
-        let full = self.model.run(&[&self.encode(rows, |_| Some(rows))?])?;
-        let inputs =
-            self.encode(rows, |name| (self.side_of(name) != Some(1 - side)).then_some(rows))?;
+        let names = self.model.columns().iter().map(|column| column.name.as_str());
+        let others = Vec::from_iter(names.filter(|name| self.side_of(name) == Some(1 - side)));
+        let inputs = self.encode(rows, |name| (!others.contains(&name)).then_some(rows))?;
         let inputs = self.model.with_computed_features(inputs)?;
-        let mut own = self.model.run_and_count(&[&inputs], tally)?;
-        if self.differ(side, &full, &own) {
-            return Err(self.depends_on_other(side));
-        }
+        let has_others = others.iter().any(|name| rows.chunk.batch.column_by_name(name).is_some());
+        let mut own = if has_others {
+            let full = self.model.run(&[&self.encode(rows, |_| Some(rows))?])?;
+            let own = self.model.run_and_count(&[&inputs], tally)?;
+            if self.differ(side, &full, &own) {
+                return Err(self.depends_on_other(side));
+            }
+            own
+        } else {
+            // The other tower can cost a hundred times as much, so it runs for only one row.
+            block_on(self.model.fetch_sharing(inputs.clone(), &others))?.run(Some(tally))?
+        };
         let vectors = own.values.swap_remove(self.outputs[side]);
         if let Some(at) = vectors.iter().position(|x| !x.is_finite()) {
             let file = rows.split.file.clone();
