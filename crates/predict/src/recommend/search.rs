@@ -8,7 +8,7 @@ use std::collections::BinaryHeap;
 
 use downpour_core::simd::prefetch::Prefetcher;
 
-use super::kernel::{Bound, GROUP_ITEMS, Line, STRIPES};
+use super::kernel::{Bound, GROUP_ITEMS, Group, Line, STRIPES, Stored, widen};
 
 /// The number of items in every block but the last. Their codes stay in a core's cache while all
 /// queries of a batch scan them.
@@ -16,6 +16,9 @@ pub(super) const BLOCK_ITEMS: usize = 1024;
 
 /// If a filter allows at most this many items of a block, their floats cost less than a scan.
 const SPARSE_ITEMS_MAX: u16 = 24;
+
+/// The fewest queries that gain from sharing a widened copy of the codes.
+const WIDENING_QUERIES_MIN: usize = 4;
 
 const CODE_MAX: f32 = i8::MAX as f32;
 
@@ -57,6 +60,16 @@ impl Block {
 
     pub(super) fn vector(&self, index: usize) -> &[f32] {
         &self.floats[index * self.dim..][..self.dim]
+    }
+
+    fn len(&self) -> usize {
+        self.floats.len() / self.dim
+    }
+
+    fn groups(&self) -> impl Iterator<Item = Stored<'_>> {
+        let lines = self.dim.div_ceil(2 * STRIPES);
+        let group = move |at: usize| self.codes.each_ref().map(|own| &own[at * lines..][..lines]);
+        (0..self.scales.len()).map(group)
     }
 }
 
@@ -166,18 +179,23 @@ pub(super) fn improve<'a>(
     for (scan, hits) in scans.iter_mut().zip(&mut *best) {
         hits.drain(..).for_each(|hit| scan.keep(hit));
     }
-    let mut candidates = Vec::new();
+    let mut buffer = Vec::new();
     for (block, first) in blocks {
+        let mut scanning = Vec::with_capacity(scans.len());
         for scan in &mut scans {
-            // The floats arrive from memory while the rest of the block is scanned.
-            scan.for_each_candidate(block, first, |index| {
-                Prefetcher::best().range(block.vector(index).as_ptr(), block.dim);
-                candidates.push(index);
-            });
-            for index in candidates.drain(..) {
-                scan.add((first + index) as u32, block.vector(index));
+            if !scan.take_few_allowed(block, first) {
+                scanning.push(scan);
             }
         }
+        for (group, codes) in block.groups().enumerate() {
+            if scanning.len() < WIDENING_QUERIES_MIN {
+                scanning.iter_mut().for_each(|scan| scan.find(block, first, group, codes));
+            } else {
+                let codes = widen(codes, &mut buffer);
+                scanning.iter_mut().for_each(|scan| scan.find(block, first, group, codes));
+            }
+        }
+        scans.iter_mut().for_each(|scan| scan.score_candidates(block, first));
     }
     for (scan, hits) in scans.into_iter().zip(best) {
         *hits = scan.best.into_sorted_vec();
@@ -189,6 +207,8 @@ struct Scan<'a> {
     query: &'a Query,
     scale: f32,
     bound: Bound,
+    /// The indices in the current block that are yet to be scored.
+    candidates: Vec<usize>,
     /// The worst hit is on top.
     best: BinaryHeap<Hit>,
 }
@@ -205,38 +225,50 @@ impl<'a> Scan<'a> {
         codes.resize(dim.next_multiple_of(2 * STRIPES), 0);
         let codes = codes.as_chunks().0.as_chunks().0.to_vec();
         let bound = Bound { codes, slack: 0.51 * sum, threshold: f32::NEG_INFINITY };
-        Self { query, scale, bound, best: BinaryHeap::new() }
+        Self { query, scale, bound, candidates: Vec::new(), best: BinaryHeap::new() }
     }
 
-    /// Visits the indices in `block` that may be among the best. Its first item is `first`.
-    fn for_each_candidate(&self, block: &Block, first: usize, mut visit: impl FnMut(usize)) {
-        let count = block.floats.len() / block.dim;
-        let allowed = self.query.eligible.allowed.as_ref().map(|all| &all[first..][..count]);
-        if let Some(allowed) = allowed {
-            let total: u16 = allowed.iter().copied().map(u16::from).sum();
-            if total <= SPARSE_ITEMS_MAX {
-                (0..count).filter(|&index| allowed[index]).take(total.into()).for_each(visit);
-                return;
-            }
+    /// Makes all allowed items of `block` candidates and returns true, if they are few. Its first
+    /// item is `first`.
+    fn take_few_allowed(&mut self, block: &Block, first: usize) -> bool {
+        let Some(allowed) = &self.query.eligible.allowed else { return false };
+        let allowed = &allowed[first..][..block.len()];
+        let total: u16 = allowed.iter().copied().map(u16::from).sum();
+        if total <= SPARSE_ITEMS_MAX {
+            let indices = (0..allowed.len()).filter(|&index| allowed[index]).take(total.into());
+            indices.for_each(|index| self.add_candidate(block, index));
         }
-        let scales = if self.query.normalizes { &block.unit_scales } else { &block.scales };
-        let lines = self.bound.codes.len();
-        for (group, scales) in scales.iter().enumerate() {
-            let codes = block.codes.each_ref().map(|stripe| &stripe[group * lines..][..lines]);
-            let mut mask = self.bound.candidates(codes, scales);
-            while mask != 0 {
-                let index = group * GROUP_ITEMS + mask.trailing_zeros() as usize;
-                mask &= mask - 1;
-                if index < count && allowed.is_none_or(|allowed| allowed[index]) {
-                    visit(index);
-                }
+        total <= SPARSE_ITEMS_MAX
+    }
+
+    /// Adds the items of one group of `block` that may be among the best to the candidates.
+    #[inline]
+    fn find(&mut self, block: &Block, first: usize, group: usize, codes: impl Group) {
+        let Query { normalizes, eligible, .. } = self.query;
+        let scales = if *normalizes { &block.unit_scales } else { &block.scales };
+        let mut mask = self.bound.candidates(codes, &scales[group]);
+        while mask != 0 {
+            let index = group * GROUP_ITEMS + mask.trailing_zeros() as usize;
+            mask &= mask - 1;
+            if index < block.len() && eligible.allowed.as_ref().is_none_or(|all| all[first + index])
+            {
+                self.add_candidate(block, index);
             }
         }
     }
 
-    fn add(&mut self, item: u32, vector: &[f32]) {
-        if self.query.eligible.contains(item) {
-            self.keep(Hit { item, score: self.query.score(vector) });
+    fn add_candidate(&mut self, block: &Block, index: usize) {
+        // The floats arrive from memory while the rest of the block is scanned.
+        Prefetcher::best().range(block.vector(index).as_ptr(), block.dim);
+        self.candidates.push(index);
+    }
+
+    fn score_candidates(&mut self, block: &Block, first: usize) {
+        while let Some(index) = self.candidates.pop() {
+            let item = (first + index) as u32;
+            if self.query.eligible.contains(item) {
+                self.keep(Hit { item, score: self.query.score(block.vector(index)) });
+            }
         }
     }
 
