@@ -22,7 +22,7 @@ pub(crate) static BENCHMARKS: [Benchmark; 18] = [
     },
     Benchmark {
         name: "wide",
-        description: "43 features of the package, each against what a user would otherwise use",
+        description: "features of the package, each against what a user would otherwise use",
         prepare: |build| build.on_wheel("wide.py", &[WIDE]),
     },
     Benchmark {
