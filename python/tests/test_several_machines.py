@@ -40,6 +40,8 @@ def ray(patch, stack, directory):
     patch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
     patch.setenv("RAY_USAGE_STATS_ENABLED", "0")
     patch.setenv("RAY_raylet_start_wait_time_s", "120")
+    # At Ray's default of 15, other tests would starve its workers.
+    patch.setenv("RAY_worker_niceness", "0")
     ray = pytest.importorskip("ray")
     nodes = pytest.importorskip("ray.cluster_utils").Cluster()
     stack.callback(nodes.shutdown)
