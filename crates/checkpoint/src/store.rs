@@ -178,6 +178,10 @@ impl Store {
     pub async fn check_size(&self, object: &str, expected: u64) -> Result<(), Error> {
         let found = self.objects.head(&self.path(object).await?).await;
         let bytes = found.map_err(|source| self.map_error(object, source))?.size;
+        self.require_size(object, bytes, expected)
+    }
+
+    fn require_size(&self, object: &str, bytes: u64, expected: u64) -> Result<(), Error> {
         match bytes == expected {
             true => Ok(()),
             false => Err(Error::Size { object: self.full_name(object), bytes, expected }),

@@ -54,12 +54,7 @@ impl Store {
         block_bytes: u64,
     ) -> Result<Download, Error> {
         let is_single = expected.bytes <= SINGLE_BLOCKS_MAX * block_bytes;
-        let require_size = |bytes| match bytes == expected.bytes {
-            true => Ok(()),
-            false => {
-                Err(Error::Size { object: self.full_name(object), bytes, expected: expected.bytes })
-            }
-        };
+        let require_size = |bytes| self.require_size(object, bytes, expected.bytes);
         let source = match &self.backend {
             Backend::Directory(files) => {
                 let path = files.path_to_filesystem(&self.path(object).await?);
