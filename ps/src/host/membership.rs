@@ -313,8 +313,9 @@ fn apply_event(host: &Arc<ServerState>, event: v1::WatchEvent) -> Result<(), Inv
     host.process.coordinators.group.update_members(event.coordinators, event.coordinators_version);
     host.traced.replace(event.traced);
     // Apply nodes first, because role changes need their addresses.
-    for node in event.nodes {
-        host.peers.on_node(NodeView::try_from(node)?);
+    let nodes = event.nodes.into_iter().map(NodeView::try_from).collect::<Result<Vec<_>, _>>()?;
+    if !nodes.is_empty() {
+        nodes.into_iter().for_each(|node| host.peers.on_node(node));
         host.announce_views();
     }
     let jobs = event.jobs.into_iter().map(JobView::try_from).collect::<Result<Vec<_>, _>>()?;
