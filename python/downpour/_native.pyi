@@ -435,7 +435,11 @@ class Job:
         skip_nonfinite: bool,
     ) -> list[_Floats]: ...
     def lookup(
-        self, requests: Sequence[_Request], trains: bool, exact: bool, ahead: Sequence[_Request]
+        self,
+        requests: Sequence[_Request],
+        trains: bool,
+        exact: bool,
+        ahead: Sequence[_Request] = ...,
     ) -> list[tuple[_Keys, list[int], _Floats, _Positions]]: ...
     def push(
         self,

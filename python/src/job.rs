@@ -195,6 +195,7 @@ impl Job {
     }
 
     /// Returns the keys, row counts, rows and positions for each request. Also pulls `ahead`.
+    #[pyo3(signature = (requests, trains, exact, ahead = Vec::new()))]
     fn lookup<'py>(
         &self,
         py: Python<'py>,

@@ -8,7 +8,7 @@ import torch
 from clusters import KEYS
 
 import downpour
-from downpour._training import _exact, _packing
+from downpour._training.dense import _exact, _packing
 
 #: The rows are wide enough to be compressed, which leaves small counts as they are. Three of them
 #: fill a segment of a disk.

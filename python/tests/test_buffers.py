@@ -238,7 +238,7 @@ def test_changes_between_rounds_wait_for_the_next_one(cluster, job, tmp_path):
 
 def test_a_trainer_merges_the_changes_between_rounds(cluster, job, monkeypatch):
     barrier = threading.Barrier(2, timeout=60)
-    monkeypatch.setattr("downpour._training._process_group.barrier", barrier.wait)
+    monkeypatch.setattr("downpour._training.ranks._process_group.barrier", barrier.wait)
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
     monkeypatch.setattr(type(job.trainer_support), "is_distributed", True)
 

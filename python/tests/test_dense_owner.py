@@ -13,7 +13,7 @@ from torch.nn.utils import prune
 from torch.optim.swa_utils import AveragedModel
 
 import downpour
-from downpour._training import _packing
+from downpour._training.dense import _packing
 from downpour.optim import SGD
 
 

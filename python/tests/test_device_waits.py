@@ -11,7 +11,7 @@ import torch
 from support import DEVICE, psctl
 
 import downpour
-from downpour._training import _step
+from downpour._training.step import _step
 
 pytestmark = pytest.mark.cuda
 

@@ -14,7 +14,7 @@ from test_serve import call, serve
 
 import downpour
 from downpour._evaluation import _retrieval
-from downpour._training import _item_set
+from downpour._training.tables import _item_set
 from downpour.models import SASRec, TwoTower
 
 IDS = {"columns": ["user", "item"], "raw": True}

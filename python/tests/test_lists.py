@@ -21,7 +21,8 @@ from ranks import Ranks, wrap
 from support import in_two_workers, psctl
 
 import downpour
-from downpour._training import _dispatch, _list_losses
+from downpour._fit import _list_losses
+from downpour._training.ranks import _dispatch
 
 SCHEMA = {
     "dim": 2,

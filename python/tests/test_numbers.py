@@ -7,7 +7,7 @@ import torch
 from support import in_two_workers, write_parquet
 
 import downpour
-from downpour._training._mirror import Mirror
+from downpour._training.dense._mirror import Mirror
 from downpour.models import DLRM, DCNv2, DeepFM, TwoTower
 from downpour.nn import NumberEncoder
 

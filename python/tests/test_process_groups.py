@@ -23,7 +23,7 @@ from support import psctl
 from torch import nn
 
 import downpour
-from downpour._training import _group_owner, _wrappers
+from downpour._training.ranks import _group_owner, _wrappers
 from downpour.optim import SGD
 
 WRAPPERS = ["ddp", "fsdp"]

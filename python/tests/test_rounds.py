@@ -443,7 +443,7 @@ def test_trainer_clips_the_averaged_gradient_or_refuses(cluster, job, in_members
 
 def test_trainer_waits_for_a_member_with_more_steps(cluster, job, in_members, monkeypatch):
     barrier = threading.Barrier(2, timeout=60)
-    monkeypatch.setattr("downpour._training._process_group.barrier", barrier.wait)
+    monkeypatch.setattr("downpour._training.ranks._process_group.barrier", barrier.wait)
     monkeypatch.setattr(type(job.trainer_support), "is_distributed", True)
 
     def work(own):

@@ -289,7 +289,7 @@ def test_a_failed_checkpoint_is_tried_again_before_a_stop(tmp_path, caplog, monk
 
 @pytest.mark.full
 def test_optimizer_state_that_cannot_be_stored_stops_the_program(tmp_path, monkeypatch):
-    monkeypatch.setattr("downpour._training._owner._UPLOAD_SECONDS", 0)
+    monkeypatch.setattr("downpour._training.dense._owner._UPLOAD_SECONDS", 0)
     with Cluster(tmp_path, servers=2) as cluster:
         job = cluster.job(timeout=3)
         model = torch.nn.Sequential(downpour.nn.Embedding("t", 2), torch.nn.Linear(2, 1))

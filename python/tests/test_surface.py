@@ -31,7 +31,10 @@ def test_planted_removals_fail_until_the_changelog_names_them(
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("*.so"))
     # Each name, and the file and text that define it. Renaming removes a name and adds another.
     planted = {
-        "downpour.Table.write(keep_state)": ("python/downpour/_training/_table.py", "keep_state"),
+        "downpour.Table.write(keep_state)": (
+            "python/downpour/_training/tables/_table.py",
+            "keep_state",
+        ),
         "psctl checkpoint create --barrier": ("docs/reference/cli.md", "--barrier"),
         "downpour-worker job.min_in_sync": ("docs/reference/cli.md", "min_in_sync"),
         "downpour-ps disk_limit": ("docs/reference/configuration.md", "disk_limit"),

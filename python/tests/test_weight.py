@@ -14,8 +14,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import downpour
-from downpour._training import _whole_tables
-from downpour._training._whole_tables import WholeTables
+from downpour._training.tables import _whole_tables
+from downpour._training.tables._whole_tables import WholeTables
 
 RULE = partial(torch.optim.Adagrad, lr=0.1)
 IDS = torch.tensor([[3, 1], [49, 3]])

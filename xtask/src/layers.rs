@@ -23,10 +23,10 @@ const LAYERS: [&[&str]; 8] = [
 /// The layers within `_training`. They keep the job out of the mirror, and the model out of the
 /// session. The other modules of that folder have no fixed place.
 const TRAINING_LAYERS: [&[&str]; 5] = [
-    &["_training._mirror"],
+    &["_training.dense._mirror"],
     &["_training._saves"],
     &["_training._session"],
-    &["_training._step"],
+    &["_training.step._step"],
     &["_training._worker"],
 ];
 /// These use only the public API, which proves that a user can adapt another trainer.
@@ -183,10 +183,10 @@ mod tests {
         for (file, text) in [
             ("__init__.py", "from downpour import models\nfrom downpour._job import Job"),
             ("_native.pyi", ""),
-            ("_job.py", "from downpour._training import _step"),
-            ("_training/_mirror.py", ""),
+            ("_job.py", "from downpour._training.step import _step"),
+            ("_training/dense/_mirror.py", ""),
             ("_training/_session.py", ""),
-            ("_training/_step.py", "from downpour.nn._rows import Rows"),
+            ("_training/step/_step.py", "from downpour.nn._rows import Rows"),
             ("models/__init__.py", "from downpour import Job"),
             ("nn/_pool.py", "from downpour.nn._rows import Rows"),
             ("nn/_rows.py", "from downpour import _native"),
@@ -200,8 +200,8 @@ mod tests {
     #[test]
     fn every_form_of_an_upward_import_is_reported() {
         for statement in [
-            "from downpour._training._step import Step",
-            "from downpour._training import _step as step",
+            "from downpour._training.step._step import Step",
+            "from downpour._training.step import _step as step",
             "from downpour import _native, _job  # A comment.",
             "from downpour import (\n    _native,\n    _job,\n)",
             "from downpour import Job",
@@ -239,8 +239,8 @@ mod tests {
     #[test]
     fn mirror_must_not_import_the_session() {
         let text = "from downpour._training._session import Session";
-        assert_eq!(problems("_training/_mirror.py", text).len(), 1);
-        assert_eq!(problems("_training/_step.py", text), [""; 0]);
+        assert_eq!(problems("_training/dense/_mirror.py", text).len(), 1);
+        assert_eq!(problems("_training/step/_step.py", text), [""; 0]);
     }
 
     #[test]

@@ -1,6 +1,5 @@
 """Tunes the allocator of glibc, unless the user has configured it."""
 
-import ctypes
 import os
 
 _TRIM_THRESHOLD = -1
@@ -9,6 +8,9 @@ _ARENA_MAX = -8
 
 
 def _set(option: int, value: int) -> None:
+    # Most commands never get here, and would start a tenth more slowly.
+    import ctypes
+
     is_configured = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
     if not is_configured and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)):
         mallopt(option, value)

@@ -34,9 +34,10 @@ from downpour._export._integers import replace_comparisons
 from downpour._export._lengths import Lengths
 from downpour._export._lookups import Lookup, is_padding, result_of
 from downpour._export._modes import Copies, Portable, as_exported, replacing
-from downpour._training import _exact, _wrappers
 from downpour._training._model import AttachedModel
-from downpour._training._variables import ExactBuffer, Variable
+from downpour._training.dense import _exact
+from downpour._training.dense._variables import ExactBuffer, Variable
+from downpour._training.ranks import _wrappers
 from downpour.data._batch import Bags, Batch, SparseFeatures
 from downpour.data._schema import Schema
 from downpour.errors import UsageError

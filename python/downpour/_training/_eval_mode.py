@@ -7,7 +7,7 @@ pass reaches it. Once a step has followed, the module's lookups begin steps at o
 
 from dataclasses import dataclass
 
-from downpour._training._step import Step
+from downpour._training.step._step import Step
 from downpour.nn._batch_rows import Request
 from downpour.nn._rows import EmbeddingModule, TableRows
 

@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from downpour import _native
 from downpour._base import _torch_private
 from downpour._base._device import Floats, floats
-from downpour._training import _exact
-from downpour._training._mirror import Mirror
 from downpour._training._session import Session
-from downpour._training._variables import (
+from downpour._training.dense import _exact
+from downpour._training.dense._mirror import Mirror
+from downpour._training.dense._variables import (
     Definition,
     MergedBuffer,
     PackedBuffer,

@@ -16,23 +16,24 @@ from torch import Tensor, nn
 from downpour import _native
 from downpour._base import _check, _gpu, _torch_private
 from downpour._base._device import floats
-from downpour._training import _attributes, _migration, _single_samples, _warm_start, _wrappers
-from downpour._training._clipping import ClippingCheck
+from downpour._training import _attributes, _migration, _single_samples, _warm_start
 from downpour._training._eval_mode import EvalMode, PossibleStep
-from downpour._training._group_owner import GroupOwner
-from downpour._training._guard import checking_optimizers
-from downpour._training._item_set import SharedItems
-from downpour._training._mirror import Mirror
 from downpour._training._network import NetworkChecks
-from downpour._training._owner import OptimizerOwner, Ownership
 from downpour._training._reruns import Settings
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
-from downpour._training._step import Step
-from downpour._training._table import Table
-from downpour._training._variables import Definition, MergeRule, Variable
-from downpour._training._whole_tables import WholeTables
-from downpour._training._writes import Layers
+from downpour._training.dense._mirror import Mirror
+from downpour._training.dense._owner import OptimizerOwner, Ownership
+from downpour._training.dense._variables import Definition, MergeRule, Variable
+from downpour._training.dense._writes import Layers
+from downpour._training.optimizer._clipping import ClippingCheck
+from downpour._training.optimizer._guard import checking_optimizers
+from downpour._training.ranks import _wrappers
+from downpour._training.ranks._group_owner import GroupOwner
+from downpour._training.step._step import Step
+from downpour._training.tables._item_set import SharedItems
+from downpour._training.tables._table import Table
+from downpour._training.tables._whole_tables import WholeTables
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._sampled import SampledReads

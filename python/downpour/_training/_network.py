@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from downpour._training._session import Session
-from downpour._training._step import Step
+from downpour._training.step._step import Step
 from downpour.errors import DownpourError
 
 _log = logging.getLogger("downpour")

@@ -14,12 +14,12 @@ from downpour import _native
 from downpour._base import _signals
 from downpour._base._device import Download, Floats
 from downpour._base._torch_private import profiled
-from downpour._training._computation import Computation
 from downpour._training._failures import FailureWatch
-from downpour._training._late_push import Gradients, LatePush
 from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
 from downpour._training._reruns import LoopRecords, Training
 from downpour._training._saves import Saves
+from downpour._training.step._computation import Computation
+from downpour._training.step._late_push import Gradients, LatePush
 from downpour.data._keys import KeyKinds, Keys
 from downpour.data._schema import Schema
 from downpour.errors import (

@@ -15,10 +15,10 @@ from torch import Tensor, nn
 
 from downpour import _native
 from downpour._training import _migration
-from downpour._training._mirror import Mirror
 from downpour._training._network import NetworkChecks
 from downpour._training._session import Session
-from downpour._training._step import Step
+from downpour._training.dense._mirror import Mirror
+from downpour._training.step._step import Step
 from downpour.errors import CheckpointError, ClusterError, NotFoundError, UsageError
 from downpour.nn._rows import Tables
 from downpour.nn._stamp import Checkpoint, Stamp, checksum

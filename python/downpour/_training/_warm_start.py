@@ -13,9 +13,9 @@ from downpour import _native
 from downpour._base._device import floats
 from downpour._training import _migration
 from downpour._training._migration import Change
-from downpour._training._mirror import Mirror
 from downpour._training._session import Session
-from downpour._training._variables import variable_name
+from downpour._training.dense._mirror import Mirror
+from downpour._training.dense._variables import variable_name
 from downpour.data._schema import Schema
 from downpour.errors import UsageError
 from downpour.nn import NumberEncoder, OutOfVocabulary

@@ -9,8 +9,8 @@ from numpy.typing import ArrayLike
 from downpour._base._device import Floats
 from downpour._evaluation._retrieval._columns import Columns
 from downpour._evaluation._retrieval._towers import Towers
-from downpour._training._item_set import Snapshot
 from downpour._training._model import AttachedModel
+from downpour._training.tables._item_set import Snapshot
 from downpour.data._inputs import Indices, Inputs, Lists, find, last_rows
 from downpour.data._keys import Keys, distinct
 from downpour.data._source import Data

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from downpour._training._item_set import list_features
 from downpour._training._model import AttachedModel
+from downpour._training.tables._item_set import list_features
 from downpour.data import _signature
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset

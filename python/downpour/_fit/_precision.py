@@ -13,7 +13,7 @@ from torch.amp.autocast_mode import is_autocast_available
 from torch.amp.grad_scaler import GradScaler
 
 from downpour._base import _check
-from downpour._training._optimizer import Optimizer
+from downpour._training.optimizer._optimizer import Optimizer
 from downpour.errors import NonFiniteError, UsageError
 
 PrecisionSource = Literal["float32", "bfloat16", "float16"] | torch.dtype | None

@@ -12,7 +12,7 @@ from torch import Tensor
 from downpour import _native
 from downpour._base import _check
 from downpour._training._model import AttachedModel
-from downpour._training._variables import Definition, Variable
+from downpour._training.dense._variables import Definition, Variable
 from downpour.errors import UsageError
 from downpour.nn._rows import TableDefinition, TableRows
 from downpour.optim import (

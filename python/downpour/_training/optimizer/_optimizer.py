@@ -15,10 +15,18 @@ from torch.optim.lr_scheduler import LRScheduler
 from downpour._base import _check, _torch_private
 from downpour._base._environment import group_size
 from downpour._base._malloc import keep_freed_memory
-from downpour._training import _dense_optimizers, _wrappers
-from downpour._training._dense_optimizers import DenseOptimizers
-from downpour._training._group_owner import GroupOwner
-from downpour._training._groups import (
+from downpour._training._model import AttachedModel
+from downpour._training.dense import _dense_optimizers
+from downpour._training.dense._dense_optimizers import DenseOptimizers
+from downpour._training.dense._owner import (
+    AsynchronousOwner,
+    DenseOwner,
+    OptimizerOwner,
+    Ownership,
+    drop_stored_state,
+)
+from downpour._training.dense._variables import Definition
+from downpour._training.optimizer._groups import (
     DenseSource,
     Group,
     Member,
@@ -27,17 +35,10 @@ from downpour._training._groups import (
     defaults_of,
     make_groups,
 )
-from downpour._training._model import AttachedModel
-from downpour._training._owner import (
-    AsynchronousOwner,
-    DenseOwner,
-    OptimizerOwner,
-    Ownership,
-    drop_stored_state,
-)
-from downpour._training._process_group import Point
-from downpour._training._scheduler import Scheduling
-from downpour._training._variables import Definition
+from downpour._training.optimizer._scheduler import Scheduling
+from downpour._training.ranks import _wrappers
+from downpour._training.ranks._group_owner import GroupOwner
+from downpour._training.ranks._process_group import Point
 from downpour.errors import UsageError
 from downpour.nn._rows import discard_gradients
 

@@ -14,9 +14,9 @@ from torch.fx import GraphModule
 
 from downpour._base import _torch_private
 from downpour._base._torch_private import pytree
-from downpour._training import _cuda_graph, _hoisting
-from downpour._training._cuda_graph import Capture, Traced
-from downpour._training._hoisting import Plan, Results
+from downpour._fit import _cuda_graph, _hoisting
+from downpour._fit._cuda_graph import Capture, Traced
+from downpour._fit._hoisting import Plan, Results
 from downpour._training._model import AttachedModel
 from downpour.data._batch import Batch
 

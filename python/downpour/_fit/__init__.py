@@ -20,16 +20,17 @@ from downpour._base import _check, _gpu, _torch_private
 from downpour._evaluation import _outputs, _retrieval
 from downpour._evaluation._history import History
 from downpour._export._stored import storing_network
-from downpour._training import _list_losses, _precision, _wrappers
-from downpour._training._compiled import CompiledLoss, CompileSource, Method
-from downpour._training._groups import DenseSource
-from downpour._training._label_check import LabelCheck
-from downpour._training._loader import BestScore, Loader, Validation
+from downpour._fit import _list_losses, _precision
+from downpour._fit._compiled import CompiledLoss, CompileSource, Method
+from downpour._fit._label_check import LabelCheck
+from downpour._fit._precision import Precision, PrecisionSource
 from downpour._training._model import AttachedModel
-from downpour._training._optimizer import Optimizer
-from downpour._training._precision import Precision, PrecisionSource
 from downpour._training._session import may_be_caused_by_batch
 from downpour._training._worker import Worker
+from downpour._training.loading._loader import BestScore, Loader, Validation
+from downpour._training.optimizer._groups import DenseSource
+from downpour._training.optimizer._optimizer import Optimizer
+from downpour._training.ranks import _wrappers
 from downpour.callbacks import Callback
 from downpour.data import _signature
 from downpour.data._batch import Batch

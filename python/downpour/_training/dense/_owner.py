@@ -13,12 +13,13 @@ from torch import nn
 from downpour._base import _torch_private
 from downpour._base._device import Download, Floats
 from downpour._base._environment import group_size
-from downpour._training import _packing, _wrappers
-from downpour._training._dense_optimizers import DenseOptimizers, Paths, State
-from downpour._training._late_push import Gradients, RowUpdate, read_rows
-from downpour._training._mirror import Mirror
 from downpour._training._session import Session
-from downpour._training._variables import OwnedWeight, take_weight_changes
+from downpour._training.dense import _packing
+from downpour._training.dense._dense_optimizers import DenseOptimizers, Paths, State
+from downpour._training.dense._mirror import Mirror
+from downpour._training.dense._variables import OwnedWeight, take_weight_changes
+from downpour._training.ranks import _wrappers
+from downpour._training.step._late_push import Gradients, RowUpdate, read_rows
 from downpour.errors import UsageError
 from downpour.nn._rows import Tables
 

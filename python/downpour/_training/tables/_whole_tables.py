@@ -54,7 +54,7 @@ class WholeTables:
             keys = np.arange(part.start, part.stop) if isinstance(part, range) else part
             self._session.key_kinds.check(table.name, keys, "weight")
             request = Request.of(table.name, keys, zeroed)
-            [(_, _, values, positions)] = self._session.native.lookup([request], False, True, [])
+            [(_, _, values, positions)] = self._session.native.lookup([request], False, True)
             rows[start : start + part_rows] = values.reshape(-1, table.dim)[positions]
         return torch.from_numpy(rows)
 

@@ -26,15 +26,15 @@ from downpour import _native
 from downpour._base import _torch_private
 from downpour._base._device import Download, Floats, Upload, download, split
 from downpour._base._torch_private import profiled
-from downpour._training._computation import Computation, ComputationLog
-from downpour._training._item_set import SharedItems
-from downpour._training._late_push import Gradients, RowUpdate, read_rows
-from downpour._training._mirror import Mirror
-from downpour._training._next_lookups import NextLookups
-from downpour._training._owner import DenseOwner
 from downpour._training._session import Event, Loop, Session
-from downpour._training._variables import Variable
-from downpour._training._writes import Layers
+from downpour._training.dense._mirror import Mirror
+from downpour._training.dense._owner import DenseOwner
+from downpour._training.dense._variables import Variable
+from downpour._training.dense._writes import Layers
+from downpour._training.step._computation import Computation, ComputationLog
+from downpour._training.step._late_push import Gradients, RowUpdate, read_rows
+from downpour._training.step._next_lookups import NextLookups
+from downpour._training.tables._item_set import SharedItems
 from downpour.errors import ClusterError, NonFiniteError, UsageError
 from downpour.nn._batch_rows import BatchRows, Request, Selection, pull_rows
 from downpour.nn._rows import EmbeddingModule, TableRows, Tables, requires_grad
@@ -644,11 +644,11 @@ class Step:
                 del self._possible_codes[name]
             elif request and rows in self._tables.expected and native.steps_differ_from_model():
                 own = Request.of(name, dict(request.by_table())[name], request.padding)
-                [(_, _, exact, _)] = native.lookup([own], False, True, [])
+                [(_, _, exact, _)] = native.lookup([own], False, True)
                 if not np.array_equal(exact, exact.round()):
                     del self._possible_codes[name]
                     continue
-                [(_, _, rounded, _)] = native.lookup([own], False, False, [])
+                [(_, _, rounded, _)] = native.lookup([own], False, False)
                 if not np.array_equal(exact, rounded):
                     raise UsageError(
                         f"table {name!r} has whole numbers and gets no gradient, but compression "
@@ -705,7 +705,7 @@ class Step:
         """Gives the job the changes that no push will bring it, outside of any round."""
         self.finish_push()
         self._find_assignments()
-        if not self._is_in_progress:
+        if not self._holds_buffer_changes:
             self._mirror.store_changes()
         self._mirror.store_exact_buffers()
         self.store_owned_state()
@@ -733,13 +733,13 @@ class Step:
         self._tables.check_unchanged()
 
     @property
-    def _is_in_progress(self) -> bool:
+    def _holds_buffer_changes(self) -> bool:
         """Whether the changes of buffers must reach the job with a step's gradients, or never."""
         return self.is_open and (self.has_gradients or self._batch_rows is not None)
 
     def _buffer_for_next_round(self) -> Variable | None:
         """Returns a buffer whose changes must wait for a round with other workers, if any has."""
-        if self._is_in_progress:
+        if self._holds_buffer_changes:
             return None
         self._find_assignments()
         changed = self._mirror.changed_buffers()
@@ -770,7 +770,7 @@ class Step:
         """Gives the job the changes that need no round, and loads the job's dense values."""
         self.require_job()
         self._session.await_push()
-        if not self._is_in_progress and self._buffer_for_next_round() is None:
+        if not self._holds_buffer_changes and self._buffer_for_next_round() is None:
             self._mirror.store_changes()
         self._mirror.store_weights()
         self._pull_dense(keep_buffers)

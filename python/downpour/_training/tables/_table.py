@@ -168,10 +168,9 @@ class Table:
         keys = self._keys(ids, integers, feature)
         request = Request.of(self.name, keys.ravel())
         native = self._session.native
-        [(_, _, rows, positions)] = native.lookup(
-            [request], False, native.steps_differ_from_model(), []
-        )
-        return rows.reshape(-1, self.dim)[positions].reshape(*keys.shape, self.dim)
+        exact = native.steps_differ_from_model()
+        [(_, _, rows, positions)] = native.lookup([request], False, exact)
+        return rows.reshape(-1, self.dim).take(positions, 0).reshape(*keys.shape, self.dim)
 
     def inspect(
         self, ids: Ids, *, integers: Integers | None = None, feature: str | None = None
@@ -289,4 +288,4 @@ class Table:
         """
         keys, rows = self._session.native.scan_rows(self.name)
         order = keys.argsort()
-        return keys[order], rows.reshape(-1, self.dim)[order]
+        return keys[order], rows.reshape(-1, self.dim).take(order, 0)

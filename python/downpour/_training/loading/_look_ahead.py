@@ -11,7 +11,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import SupportsIndex
 
-from downpour._training._step import Step
+from downpour._training.step._step import Step
 from downpour.data._batch import Batch
 
 

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from downpour._base import _torch_private
 from downpour._base._device import Download, Floats, Upload, download, floats
-from downpour._training import _exact
-from downpour._training._variables import (
+from downpour._training.dense import _exact
+from downpour._training.dense._variables import (
     COMPARED_ELEMENTS_MAX,
     Definition,
     ExactBuffer,
@@ -27,7 +27,7 @@ from downpour._training._variables import (
     keeping_assignments,
     take_weight_changes,
 )
-from downpour._training._writes import WriteDetector
+from downpour._training.dense._writes import WriteDetector
 from downpour.errors import UsageError
 
 #: The names and shapes of variables, their initial values, and their rule.

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from downpour._base import _torch_private
 from downpour._base._device import Download, Floats, Upload, floats
-from downpour._training import _exact
+from downpour._training.dense import _exact
 from downpour.errors import UsageError
 
 #: The name and the options of an update rule.

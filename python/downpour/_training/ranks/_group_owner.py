@@ -18,14 +18,15 @@ from torch.profiler import record_function
 
 from downpour._base import _environment, _signals, _torch_private
 from downpour._base._device import Download, Floats, Upload, floats
-from downpour._training import _packing, _wrappers
-from downpour._training._dense_optimizers import DenseOptimizers, Paths
-from downpour._training._mirror import DenseGroup, Mirror
 from downpour._training._network import NetworkChecks
-from downpour._training._owner import OptimizerOwner, stored_state
-from downpour._training._process_group import Meeting, Point, Ranks
 from downpour._training._session import Session
-from downpour._training._variables import OwnedWeight, Variable
+from downpour._training.dense import _packing
+from downpour._training.dense._dense_optimizers import DenseOptimizers, Paths
+from downpour._training.dense._mirror import DenseGroup, Mirror
+from downpour._training.dense._owner import OptimizerOwner, stored_state
+from downpour._training.dense._variables import OwnedWeight, Variable
+from downpour._training.ranks import _wrappers
+from downpour._training.ranks._process_group import Meeting, Point, Ranks
 from downpour.errors import UsageError
 
 _log = logging.getLogger("downpour")

@@ -17,10 +17,10 @@ from numpy.typing import NDArray
 
 from downpour import _native
 from downpour._base._device import Floats
-from downpour._training._group_owner import GroupOwner
-from downpour._training._number_statistics import Sample
-from downpour._training._process_group import OutOfStepError
 from downpour._training._session import Session
+from downpour._training.loading._number_statistics import Sample
+from downpour._training.ranks._group_owner import GroupOwner
+from downpour._training.ranks._process_group import OutOfStepError
 from downpour.data._keys import Keys
 from downpour.data._schema import Spec
 from downpour.errors import DownpourError

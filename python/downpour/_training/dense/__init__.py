@@ -1,0 +1,1 @@
+"""The dense weights and buffers of a model, and who updates them."""

@@ -1,0 +1,1 @@
+"""The optimizer of a job, with its parameter groups and schedulers."""

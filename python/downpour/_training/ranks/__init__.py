@@ -1,0 +1,1 @@
+"""Training as a rank of a process group (docs/reference/process-groups.md)."""

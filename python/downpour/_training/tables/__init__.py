@@ -1,0 +1,1 @@
+"""The rows of tables, outside of the lookups of a step."""
