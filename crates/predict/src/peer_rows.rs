@@ -1,7 +1,7 @@
 //! Keeps the rows of one version that other servers have sent, so that they are not asked again.
 //!
-//! A version's rows never change, and each version has its own cache. A table whose rows take more
-//! than an equal share of a full cache starts again, so small tables stay whole.
+//! A version's rows never change, and each version has its own cache. A full cache drops the rows of
+//! the table that has the most, so small tables stay whole.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -43,9 +43,13 @@ impl PeerRows {
         }
         // An insertion never frees memory.
         let added = cached.bytes().saturating_sub(before);
-        let total = self.bytes.fetch_add(added, Ordering::Relaxed) + added;
-        if total > self.bytes_max && cached.bytes() > self.bytes_max / self.tables.len() {
-            self.bytes.fetch_sub(std::mem::take(&mut *cached).bytes(), Ordering::Relaxed);
+        self.bytes.fetch_add(added, Ordering::Relaxed);
+        drop(cached);
+        while self.bytes.load(Ordering::Relaxed) > self.bytes_max
+            && let Some(largest) = self.tables.iter().max_by_key(|rows| rows.read().bytes())
+        {
+            let mut rows = largest.write();
+            self.bytes.fetch_sub(std::mem::take(&mut *rows).bytes(), Ordering::Relaxed);
         }
     }
 }

@@ -234,4 +234,11 @@ async fn small_table_stays_cached_while_a_large_one_overflows() {
     }
     // An unseen key takes 16 bytes.
     assert!(asked_for(1, 0..1000).await >= 1000 - 4096 / 16);
+
+    // A table that has filled the cache makes room, even if it gets no further rows.
+    assert_eq!(asked_for(1, 2000..2200).await, 200);
+    assert_eq!(asked_for(1, 2000..2200).await, 0);
+    assert_eq!(asked_for(0, 100..200).await, 100);
+    assert_eq!(asked_for(0, 100..200).await, 0);
+    assert_eq!(asked_for(1, 2000..2200).await, 200);
 }
