@@ -82,6 +82,11 @@ def test_a_whole_model_is_written_only_if_its_job_is_saved(job, saved):
     assert scores(loaded) == expected
 
 
+def test_a_pickled_parameter_loads():
+    [loaded] = pickle.loads(pickle.dumps(list(downpour.nn.Embedding("t", 3).parameters())))
+    assert type(loaded) is torch.nn.Parameter and loaded.shape == (0, 3)
+
+
 def test_a_bare_embedding_loads_its_state_dict(saved):
     table = downpour.nn.Embedding("t", 1, init=downpour.init.Constant())
     optimizer = saved.optimizer(table, downpour.optim.SGD(1.0))

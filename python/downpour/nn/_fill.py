@@ -3,7 +3,7 @@
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, SupportsIndex, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -101,6 +101,10 @@ class _Data(Tensor):
 
     __torch_function__ = nn.Parameter.__torch_function__
     fill: Fill | None = None
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
+        # A pickled parameter is rebuilt from its `data`, which must then be a plain tensor.
+        return self.detach().__reduce_ex__(protocol)  # type: ignore[no-any-return]
 
 
 @_recording_fills
