@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from downpour._explanation import Explanation
     from downpour._job import Job
     from downpour._predict import Model, Recommender, assist_export, load
+    from downpour._training._loader import Loader, Validation
+    from downpour._training._table import RowInfo, Table
     from downpour._training._trainer import TrainerSupport
-    from downpour._training.loading._loader import Loader, Validation
     from downpour._training.optimizer._optimizer import Optimizer
-    from downpour._training.tables._table import RowInfo, Table
     from downpour.data._batch import Batch
     from downpour.data._dataset import Dataset
     from downpour.data._keys import hash_ids
@@ -114,19 +114,19 @@ _DEFINED_IN = {
     "Explanation": "_explanation",
     "History": "_evaluation._history",
     "Job": "_job",
-    "Loader": "_training.loading._loader",
+    "Loader": "_training._loader",
     "Model": "_predict",
     "Optimizer": "_training.optimizer._optimizer",
     "Recommender": "_predict",
     "Report": "_evaluation._report",
-    "RowInfo": "_training.tables._table",
+    "RowInfo": "_training._table",
     "Schema": "data._schema",
     "Signature": "data._signature",
     "Storage": "data._storage",
-    "Table": "_training.tables._table",
+    "Table": "_training._table",
     "Stream": "data._stream",
     "TrainerSupport": "_training._trainer",
-    "Validation": "_training.loading._loader",
+    "Validation": "_training._loader",
     "assist_export": "_predict",
     "connect": "_cluster",
     "convert": "_convert",

@@ -18,8 +18,8 @@ from downpour._job import Job
 from downpour._training import _model
 from downpour._training._model import AttachedModel, attached_model
 from downpour._training._session import Session
+from downpour._training._table import Table
 from downpour._training.optimizer._optimizer import Optimizer
-from downpour._training.tables._table import Table
 from downpour.errors import UsageError
 from downpour.nn import Embedding, EmbeddingBag
 from downpour.nn._rows import EmbeddingModule

@@ -18,22 +18,22 @@ from downpour._evaluation._report import Report
 from downpour._evaluation._slices import Slicing
 from downpour._fit._compiled import CompileSource
 from downpour._fit._precision import PrecisionSource
-from downpour._training._model import ExportArguments
-from downpour._training._rejected_keys import RejectedKeys
-from downpour._training._trainer import TrainerSupport
-from downpour._training._worker import Worker
-from downpour._training.dense._owner import Ownership, ownership_of
-from downpour._training.loading._loader import (
+from downpour._training._loader import (
     Loader,
     LoaderOptions,
     TrainOptions,
     Validation,
     ValidationOptions,
 )
+from downpour._training._model import ExportArguments
+from downpour._training._rejected_keys import RejectedKeys
+from downpour._training._table import Table
+from downpour._training._trainer import TrainerSupport
+from downpour._training._worker import Worker
+from downpour._training.dense._owner import Ownership, ownership_of
 from downpour._training.loading._prefetch import BatchIds, OwnBatch, Prefetched, Unfinished
 from downpour._training.optimizer._groups import DenseSource, RuleSource, is_for_workers
 from downpour._training.optimizer._optimizer import Optimizer
-from downpour._training.tables._table import Table
 from downpour.callbacks import Callback
 from downpour.data import _signature
 from downpour.data._batch import Batch

@@ -12,8 +12,8 @@ from functools import partial
 
 from downpour._base import _check
 from downpour._evaluation._history import Record
+from downpour._training._metric_events import Event, EventFeed
 from downpour._training._session import Session
-from downpour._training.loading._metric_events import Event, EventFeed
 from downpour.callbacks import Callback, Start
 
 _log = logging.getLogger("downpour")

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from downpour._base import _check, _display
-from downpour._training.loading._metric_events import Event
+from downpour._training._metric_events import Event
 
 if TYPE_CHECKING:
     import wandb

@@ -10,7 +10,6 @@ sample's class. `accuracy`, `auc`, `average_precision`, `log_loss`, `macro_f1` a
 """
 
 import math
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypedDict
 
@@ -20,6 +19,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from downpour import _native
 from downpour._base import _check
+from downpour._base._warnings import warn
 from downpour.data._keys import Ids, Keys, to_keys
 
 __all__ = [
@@ -295,7 +295,7 @@ def _metric(
         value = _native.metric(metric, [scores, labels, weights], keys)
     if value is None:
         cause = "only one class occurs" if weights.any() else "there are no samples"
-        warnings.warn(f"{metric} is undefined, because {cause}", RuntimeWarning, stacklevel=3)
+        warn(f"{metric} is undefined, because {cause}")
     return math.nan if value is None else value
 
 
@@ -353,7 +353,7 @@ def _at_k(
     value = ranking.by_name()[f"{metric}@{k}"]
     if value is None:
         message = f"{metric} is undefined, because no user has a relevant item"
-        warnings.warn(message, RuntimeWarning, stacklevel=3)
+        warn(message)
     return math.nan if value is None else value
 
 

@@ -245,8 +245,9 @@ def test_a_step_says_which_rows_got_no_gradient(job):
         (lookup(ids).detach() + model[1](ids)).sum().backward()
         with pytest.warns(RuntimeWarning, match="the rows of 't' got no gradient"):
             optimizer.step()
-    with pytest.warns(RuntimeWarning, match="'t', 'other', 'unused' got no gradient"):
+    with pytest.warns(RuntimeWarning, match="'t', 'other', 'unused' got no gradient") as caught:
         optimizer.step()
+    assert caught[0].filename == __file__
 
 
 @pytest.mark.cpu

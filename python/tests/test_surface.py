@@ -1,5 +1,6 @@
 """A documented name cannot go without an upgrade step (docs/reference/compatibility.md)."""
 
+import pkgutil
 import shutil
 from pathlib import Path
 
@@ -24,6 +25,35 @@ def test_every_released_name_exists_or_has_an_upgrade_step(current: set[str]) ->
     assert not problems, "\n".join(problems)
 
 
+#: The private names in users' pickles of models, histories and the like.
+PICKLED = {
+    "_evaluation._history": "History Record",
+    "_evaluation._report": "Report",
+    "_predict": "_reload",
+    "_training._loader": "Validation",
+    "_training._metric_events": "Event ValidationResult",
+    "_training._model": "_after_load _before_load _choose_weights _make_exact",
+    "_training._table": "RowInfo",
+    "data._batch": "Batch SparseFeatures",
+    "data._item_side": "ItemSide",
+    "data._schema": "Feature Schema",
+    "data._signature": "Output Signature",
+    "models._two_tower": "Tower TwoTower",
+    "nn": "_Group",
+    "nn._fill": "Fill _Data",
+    "nn._items": "ItemSet",
+    "nn._migration": "lift_state_dict",
+    "nn._numbers": "NumberEncoder",
+    "nn._rows": "InitialRows TableDefinition _DefaultInit",
+}
+
+
+def test_names_in_pickles_stay_in_their_modules() -> None:
+    for module, names in PICKLED.items():
+        for name in names.split():
+            assert callable(pkgutil.resolve_name(f"downpour.{module}:{name}"))
+
+
 def test_planted_removals_fail_until_the_changelog_names_them(
     current: set[str], tmp_path: Path
 ) -> None:
@@ -32,7 +62,7 @@ def test_planted_removals_fail_until_the_changelog_names_them(
     # Each name, and the file and text that define it. Renaming removes a name and adds another.
     planted = {
         "downpour.Table.write(keep_state)": (
-            "python/downpour/_training/tables/_table.py",
+            "python/downpour/_training/_table.py",
             "keep_state",
         ),
         "psctl checkpoint create --barrier": ("docs/reference/cli.md", "--barrier"),

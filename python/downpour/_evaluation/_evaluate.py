@@ -18,9 +18,9 @@ from downpour._base import _check
 from downpour._evaluation import _outputs, _retrieval, _targets
 from downpour._evaluation._outputs import Reading
 from downpour._evaluation._slices import Slicing
+from downpour._training._loader import Loader, ScoredLoader, Sharing, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._worker import Worker
-from downpour._training.loading._loader import Loader, ScoredLoader, Sharing, Validation
 from downpour.data._batch import Batch
 from downpour.data._inputs import Indices
 from downpour.data._schema import RANKING_OBJECTIVES, Schema

@@ -9,8 +9,8 @@ from downpour._base._display import Block, Grid, number
 from downpour._evaluation._comparison import Comparison, ComparisonView
 from downpour._evaluation._page import GRAY, Page
 from downpour._evaluation._report import ReportView
-from downpour._training.loading._loader import Timing
-from downpour._training.loading._metric_events import Event, Kind, ValidationResult
+from downpour._training._loader import Timing
+from downpour._training._metric_events import Event, Kind, ValidationResult
 
 if TYPE_CHECKING:
     import pandas

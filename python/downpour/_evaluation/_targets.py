@@ -4,7 +4,7 @@ from itertools import islice
 
 import torch
 
-from downpour._training.loading._loader import Loader
+from downpour._training._loader import Loader
 from downpour.data._dataset import Dataset
 from downpour.data._schema import Schema
 from downpour.data._source import Source

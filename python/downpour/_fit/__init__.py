@@ -24,10 +24,10 @@ from downpour._fit import _list_losses, _precision
 from downpour._fit._compiled import CompiledLoss, CompileSource, Method
 from downpour._fit._label_check import LabelCheck
 from downpour._fit._precision import Precision, PrecisionSource
+from downpour._training._loader import BestScore, Loader, Validation
 from downpour._training._model import AttachedModel
 from downpour._training._session import may_be_caused_by_batch
 from downpour._training._worker import Worker
-from downpour._training.loading._loader import BestScore, Loader, Validation
 from downpour._training.optimizer._groups import DenseSource
 from downpour._training.optimizer._optimizer import Optimizer
 from downpour._training.ranks import _wrappers

@@ -1,6 +1,5 @@
 """Compiles the loss of `Job.fit` into one graph (docs/reference/gpus.md#compiled-steps)."""
 
-import warnings
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from torch.fx import GraphModule
 
 from downpour._base import _torch_private
 from downpour._base._torch_private import pytree
+from downpour._base._warnings import warn
 from downpour._fit import _cuda_graph, _hoisting
 from downpour._fit._cuda_graph import Capture, Traced
 from downpour._fit._hoisting import Plan, Results
@@ -283,4 +283,4 @@ def _do_nothing(*_: object) -> None:
 
 
 def _warn(message: str) -> None:
-    warnings.warn(f"compile: {message}", RuntimeWarning, stacklevel=2)
+    warn(f"compile: {message}")

@@ -6,8 +6,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from downpour._training._loader import Loader
 from downpour._training._model import AttachedModel
-from downpour._training.loading._loader import Loader
 from downpour.data._batch import Batch
 from downpour.data._dataset import Dataset
 from downpour.data._source import Source

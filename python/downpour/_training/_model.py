@@ -1,6 +1,5 @@
 """Attaches a module to a job: finds its tables and dense tensors, and hooks into its calls."""
 
-import warnings
 import weakref
 from collections.abc import Callable, Container, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -16,12 +15,14 @@ from torch import Tensor, nn
 from downpour import _native
 from downpour._base import _check, _gpu, _torch_private
 from downpour._base._device import floats
+from downpour._base._warnings import warn
 from downpour._training import _attributes, _migration, _single_samples, _warm_start
 from downpour._training._eval_mode import EvalMode, PossibleStep
 from downpour._training._network import NetworkChecks
 from downpour._training._reruns import Settings
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
+from downpour._training._table import Table
 from downpour._training.dense._mirror import Mirror
 from downpour._training.dense._owner import OptimizerOwner, Ownership
 from downpour._training.dense._variables import Definition, MergeRule, Variable
@@ -32,7 +33,6 @@ from downpour._training.ranks import _wrappers
 from downpour._training.ranks._group_owner import GroupOwner
 from downpour._training.step._step import Step
 from downpour._training.tables._item_set import SharedItems
-from downpour._training.tables._table import Table
 from downpour._training.tables._whole_tables import WholeTables
 from downpour.data import _signature
 from downpour.data._batch import Batch
@@ -561,7 +561,7 @@ class AttachedModel:
                 "replace those of load_state_dict; to start from those, use another job or "
                 "fresh=True"
             )
-            warnings.warn(message, RuntimeWarning, stacklevel=5)
+            warn(message)
 
     def _hides_padding_row(self, module: EmbeddingModule, rows: InitialRows) -> bool:
         """Reads the job's row, since only a state dict has a `layout` to compare with."""

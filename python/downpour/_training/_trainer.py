@@ -14,9 +14,9 @@ import torch
 import torch.distributed as dist
 
 from downpour._base import _check, _environment
+from downpour._training._loader import Loader
 from downpour._training._model import AttachedModel
 from downpour._training._worker import Worker
-from downpour._training.loading._loader import Loader
 from downpour._training.optimizer._optimizer import Optimizer
 from downpour._training.ranks import _process_group
 from downpour.errors import UsageError

@@ -11,9 +11,9 @@ from downpour import _native
 from downpour._training._model import AttachedModel
 from downpour._training._session import Session
 from downpour._training._state_dict import StateDicts
+from downpour._training._table import Table
 from downpour._training.dense._owner import Ownership
 from downpour._training.dense._variables import MergeRule
-from downpour._training.tables._table import Table
 from downpour.data._source import Source
 from downpour.data._stream import Stream
 from downpour.errors import DownpourError, UsageError

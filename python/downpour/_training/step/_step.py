@@ -8,7 +8,6 @@ On a GPU, a step may end before its gradients have reached the host (`LatePush`)
 computes it while the program launches the next one. docs/internals/step.md has the rules.
 """
 
-import warnings
 from collections import Counter
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
@@ -26,6 +25,7 @@ from downpour import _native
 from downpour._base import _torch_private
 from downpour._base._device import Download, Floats, Upload, download, split
 from downpour._base._torch_private import profiled
+from downpour._base._warnings import warn
 from downpour._training._session import Event, Loop, Session
 from downpour._training.dense._mirror import Mirror
 from downpour._training.dense._owner import DenseOwner
@@ -663,12 +663,10 @@ class Step:
         if len(missing) < len(trainable):
             missing = [rows for rows in missing if rows in self._tables.expected]
         if missing and self.pushes_rows():
-            warnings.warn(
+            warn(
                 f"the rows of {', '.join(repr(rows.table.name) for rows in missing)} got no "
                 "gradient in this step and are not trained; check that backward() ran after "
-                "zero_grad(), and that activation checkpointing uses use_reentrant=False",
-                RuntimeWarning,
-                stacklevel=3,
+                "zero_grad(), and that activation checkpointing uses use_reentrant=False"
             )
 
     # The events between steps.

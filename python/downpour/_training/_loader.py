@@ -16,6 +16,7 @@ from tqdm.auto import tqdm
 from downpour import _native
 from downpour._base import _check, _device, _environment
 from downpour._base._device import Upload
+from downpour._training._metric_events import EventFeed
 from downpour._training._model import AttachedModel
 from downpour._training._rejected_keys import RejectedKeys, rejected_keys_of
 from downpour._training._reruns import Settings
@@ -23,7 +24,6 @@ from downpour._training._session import Loop
 from downpour._training._single_samples import has_batch_norm
 from downpour._training._worker import Worker
 from downpour._training.loading._look_ahead import Events, Postponed, batches_of
-from downpour._training.loading._metric_events import EventFeed
 from downpour._training.loading._number_statistics import NumberStatistics, Sample, encoded_numbers
 from downpour._training.ranks import _dispatch
 from downpour._training.ranks._dispatch import Leader
