@@ -272,8 +272,9 @@ impl Shard {
         id: ShardId,
         log_bytes_max: usize,
         view: Arc<JobView>,
-        state: ShardState,
+        mut state: ShardState,
     ) -> Self {
+        state.note_unknown_deletions(&view.sessions);
         let mut shard = Shard {
             me,
             id,

@@ -238,7 +238,7 @@ impl Assembler {
             loader.load(Chunk::Keys(keys))?;
         }
         loader.load(Chunk::End(v1::SnapshotEnd::default()))?;
-        Ok(loader.finish()?.with_unknown_deletions())
+        loader.finish()
     }
 }
 

@@ -184,7 +184,7 @@ async fn load_files(
         let transfer_time = Duration::from_secs(file.entry.bytes / LOADED_BYTES_PER_S_MIN);
         loader = release_if_stalled(permit, STALL_TIMEOUT + transfer_time, loading).await?;
     }
-    Ok(loader.finish()?.with_unknown_deletions())
+    Ok(loader.finish()?)
 }
 
 /// Adds stored attachments of `job` to a shard.

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use downpour_core::id::{Lsn, SessionId, VariableId};
 use downpour_core::model::item_set;
+use downpour_core::protocol::dedup::ClosedSessions;
 use downpour_core::sim_bugs::{Bug, planted};
 use downpour_proto::tensor::Keys;
 use downpour_proto::{Invalid, v1};
 
-use super::{ApplyError, ApplyStats, ShardState};
+use super::{ApplyError, ApplyStats, ShardState, extends};
 use crate::storage::deletions;
 use crate::storage::record::{List, Push};
 use crate::storage::table::Table;
@@ -129,11 +130,12 @@ impl ShardState {
     }
 
     /// Completes a state from a checkpoint, which has the effects of deletions but not their keys.
-    #[must_use]
-    pub(crate) fn with_unknown_deletions(mut self) -> Self {
+    /// One that was still open then may have ended with any session that is `closed` by now.
+    pub(crate) fn note_unknown_deletions(&mut self, closed: &ClosedSessions) {
         if self.tables().any(|(_, table)| table.has_removed_keys()) {
-            self.deletions.raise_horizon(self.dedup_table.closed().revision());
+            let saved = self.dedup_table.closed();
+            let latest = if extends(closed, saved) { closed } else { saved };
+            self.deletions.raise_horizon(latest.revision());
         }
-        self
     }
 }

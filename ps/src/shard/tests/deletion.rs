@@ -66,14 +66,29 @@ fn status(shard: &Shard, id: VariableId, key: u64) -> v1::RowStatus {
 }
 
 /// Returns a sole primary with the state of `shard`, as a learner or a checkpoint has it.
-fn copy(shard: &mut Shard, finish: fn(ShardState) -> ShardState, is_checkpoint: bool) -> Shard {
+fn copy(shard: &mut Shard, is_checkpoint: bool) -> Shard {
+    let state = state_of(shard, is_checkpoint);
+    serve(shard, state, is_checkpoint)
+}
+
+fn state_of(shard: &mut Shard, is_checkpoint: bool) -> ShardState {
     let mut loader = Loader::new(shard.state().identity());
     let open = if is_checkpoint { Shard::open_checkpoint } else { Shard::open_snapshot };
     let snapshot = open(shard, loader.at()).expect("the shard is serving");
     while !loader.load(shard.read_snapshot(snapshot, 64).expect("open")).expect("valid") {}
+    loader.finish().expect("complete")
+}
+
+/// Returns a sole primary that has `state`, and the present view of `shard`.
+fn serve(shard: &Shard, state: ShardState, is_checkpoint: bool) -> Shard {
     let view = changed(&shard.view, |view| view.shards[0] = route(9, 9, 2, &[2]));
-    let state = finish(loader.finish().expect("complete"));
-    Shard::restored(server(2), shard.id(), LOG_BYTES_MAX, view, state)
+    // Unlike the state of a checkpoint, that of a learner knows all of its deletions.
+    let known = state.deletions.clone();
+    let mut served = Shard::restored(server(2), shard.id(), LOG_BYTES_MAX, view, state);
+    if !is_checkpoint {
+        served.state.deletions = known;
+    }
+    served
 }
 
 #[test]
@@ -90,7 +105,7 @@ fn only_steps_from_after_a_deletion_train_its_keys() {
     assert_eq!(encoded(&backup), encoded(&primary));
 
     backup.on_view(changed(&primary.view, |view| view.shards[0] = route(2, 2, 2, &[2])));
-    let learner = copy(&mut primary, |state| state, false);
+    let learner = copy(&mut primary, false);
     for mut shard in [backup, learner] {
         add(&mut shard, before, &[0, 1, 2, 4]);
         assert_eq!((counts(&shard), shard.state().rows()), ([3.0, 0.0, 0.0, 1.0, 1.0], 3));
@@ -195,14 +210,14 @@ fn step_older_than_a_forgotten_deletion_creates_no_row() {
     settle(&mut primary, HOUR);
     end(&mut primary);
     settle(&mut primary, HOUR - 1);
-    let restored = copy(&mut primary, ShardState::with_unknown_deletions, true);
+    let restored = copy(&mut primary, true);
     assert!(primary.state().has_recent_deletions() && !restored.state().has_recent_deletions());
     settle(&mut primary, HOUR);
     replicate(&mut primary, &mut backup);
     assert!(!backup.state().has_recent_deletions());
     assert!(!backup.state().tables().all(|(_, table)| table.knows_removals_after(base)));
 
-    let learner = copy(&mut primary, |state| state, false);
+    let learner = copy(&mut primary, false);
     for mut shard in [primary, learner, restored] {
         step(
             &mut shard,
@@ -213,6 +228,25 @@ fn step_older_than_a_forgotten_deletion_creates_no_row() {
         let after = now(&shard);
         add(&mut shard, after, &[1, 2]);
         assert_eq!(counts(&shard), [2.0, 1.0, 1.0]);
+    }
+}
+
+#[test]
+fn deletion_that_ends_after_its_checkpoint_is_not_undone() {
+    let [mut primary] = cluster();
+    let before = now(&primary);
+    add(&mut primary, before, &[0, 1]);
+    begin(&mut primary, COUNTS, &[1]).expect("served");
+    let saved = state_of(&mut primary, true);
+    end(&mut primary);
+    let mut loaded = serve(&primary, saved, true);
+    let learner = copy(&mut loaded, false);
+    for mut shard in [loaded, learner] {
+        add(&mut shard, before, &[0, 1]);
+        assert_eq!((counts(&shard), shard.state().rows()), ([2.0, 0.0], 1));
+        let after = now(&shard);
+        add(&mut shard, after, &[1]);
+        assert_eq!(counts(&shard), [2.0, 1.0]);
     }
 }
 
