@@ -1,7 +1,7 @@
 //! Keeps the rows of one version that other servers have sent, so that they are not asked again.
 //!
-//! A version's rows never change, and each version has its own cache. A full cache drops the rows of
-//! the table that has the most, so small tables stay whole.
+//! A version's rows never change, and each version has its own cache. A full cache drops the rows
+//! of the table that has the most, so small tables stay whole.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
