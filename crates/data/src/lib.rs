@@ -28,6 +28,7 @@
 mod batches;
 mod catalog;
 mod check;
+mod csv_writer;
 pub mod generate;
 mod ids;
 mod list_lengths;
@@ -46,6 +47,7 @@ pub use arrow_array::RecordBatch;
 pub use batches::Batches;
 pub use catalog::{Catalog, json_value};
 pub use check::{CheckOptions, DataCheck, InputWatcher, LabelUse, LargeValues};
+pub use csv_writer::CsvWriter;
 pub use ids::IdFiles;
 pub use order::{RowOrder, SplitOrder};
 pub use prepared::Prepared;

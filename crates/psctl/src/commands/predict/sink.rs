@@ -4,16 +4,16 @@
 //! Only the final copy has to react to signals.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, BufWriter, Seek as _, Write as _};
+use std::io::{self, BufWriter, Seek as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
 use arrow_array::{ArrayRef, RecordBatch};
-use arrow_cast::display::{ArrayFormatter, FormatOptions};
 use arrow_schema::{DataType, Field, Schema, SchemaRef};
 use downpour_checkpoint::store::{Access, Location, Store};
+use downpour_data::CsvWriter;
 use downpour_features::{Part, Split};
 use downpour_local::Interrupt;
 use downpour_predict::Interruptible;
@@ -33,7 +33,7 @@ pub(crate) struct Destination {
     name: String,
     place: Place,
     /// `None` for Parquet.
-    delimiter: Option<char>,
+    delimiter: Option<u8>,
     replace: bool,
     keeps_formulas: bool,
 }
@@ -49,8 +49,8 @@ impl Destination {
         let delimiter =
             match to.rsplit_once('.').map(|parts| parts.1.to_ascii_lowercase()).as_deref() {
                 Some("parquet" | "parq" | "pq") => None,
-                Some("csv") => Some(','),
-                Some("tsv") => Some('\t'),
+                Some("csv") => Some(b','),
+                Some("tsv") => Some(b'\t'),
                 _ => bail!(usage("the name must end in .parquet, .csv or .tsv")),
             };
         // Only the folder is resolved, so that --force replaces a link and not the file behind it.
@@ -157,14 +157,7 @@ pub(crate) struct Sink {
 
 enum Writer {
     Parquet(Box<ArrowWriter<File>>),
-    Text(Text),
-}
-
-struct Text {
-    file: BufWriter<File>,
-    delimiter: char,
-    /// The number of cells that have got an apostrophe, unless all are written as they are.
-    escaped: Option<u64>,
+    Text(CsvWriter, BufWriter<File>),
 }
 
 impl Sink {
@@ -182,11 +175,10 @@ impl Sink {
                 let writer = ArrowWriter::try_new_with_options(file, schema.clone(), options)?;
                 return Ok(Writer::Parquet(writer.into()));
             };
-            let escaped = (!destination.keeps_formulas).then_some(0);
-            let mut text = Text { file: BufWriter::new(file), delimiter, escaped };
-            let names = schema.fields().iter().map(|field| Ok(field.name().clone()));
-            text.write_line(names)?;
-            anyhow::Ok(Writer::Text(text))
+            let mut writer = CsvWriter::new(delimiter, !destination.keeps_formulas);
+            let mut file = BufWriter::new(file);
+            writer.write_header(&schema, &mut file)?;
+            anyhow::Ok(Writer::Text(writer, file))
         };
         let writer = start().with_context(|| destination.failed())?;
         Ok(Self { destination, schema, writer, split: None })
@@ -216,7 +208,9 @@ impl Sink {
 
     /// Completes the file and gives it its name.
     pub(crate) fn publish(self) -> anyhow::Result<()> {
-        if let Writer::Text(Text { escaped: Some(count @ 1..), .. }) = self.writer {
+        if let Writer::Text(writer, _) = &self.writer
+            && let count @ 1.. = writer.escaped()
+        {
             print_status!(
                 "warning: {count} cells begin with an apostrophe, because a spreadsheet would \
                  compute them as formulas; to write them unchanged, pass --raw-text"
@@ -236,17 +230,7 @@ impl Writer {
                     writer.flush()?;
                 }
             }
-            Self::Text(text) => {
-                let options = FormatOptions::new().with_display_error(false);
-                let columns =
-                    batch.columns().iter().map(|column| ArrayFormatter::try_new(column, &options));
-                let columns = columns.collect::<Result<Vec<_>, _>>()?;
-                for row in 0..batch.num_rows() {
-                    let fields =
-                        columns.iter().map(|column| Ok(column.value(row).try_to_string()?));
-                    text.write_line(fields)?;
-                }
-            }
+            Self::Text(writer, file) => writer.write(batch, file)?,
         }
         Ok(())
     }
@@ -254,38 +238,9 @@ impl Writer {
     fn finish(self) -> anyhow::Result<File> {
         Ok(match self {
             Self::Parquet(writer) => writer.into_inner()?,
-            Self::Text(text) => text.file.into_inner()?,
+            Self::Text(_, file) => file.into_inner()?,
         })
     }
-}
-
-impl Text {
-    /// Writes one record, with quotes as in RFC 4180.
-    fn write_line(
-        &mut self,
-        fields: impl Iterator<Item = anyhow::Result<String>>,
-    ) -> anyhow::Result<()> {
-        let Self { file, delimiter, escaped } = self;
-        for (index, field) in fields.enumerate() {
-            let mut field = field?;
-            if index > 0 {
-                write!(file, "{delimiter}")?;
-            }
-            if let Some(count) = escaped.as_mut().filter(|_| is_formula(&field)) {
-                *count += 1;
-                field.insert(0, '\'');
-            }
-            match field.contains([*delimiter, '"', '\n', '\r']) {
-                true => write!(file, "\"{}\"", field.replace('"', "\"\""))?,
-                false => file.write_all(field.as_bytes())?,
-            }
-        }
-        Ok(file.write_all(b"\n")?)
-    }
-}
-
-fn is_formula(cell: &str) -> bool {
-    cell.starts_with(['=', '+', '-', '@', '\t', '\r']) && cell.parse::<f64>().is_err()
 }
 
 /// Converts `schema`, and marks its UUID columns for readers that ignore Arrow's metadata.
