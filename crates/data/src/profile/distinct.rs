@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use downpour_core::hash::mix64;
-use serde::{Deserialize, Serialize};
+use foldhash::HashSet;
+use serde::{Deserialize, Serialize, Serializer};
 
 /// Number of hash bits that select a register.
 const PRECISION: u32 = 14;
@@ -19,7 +20,8 @@ const EXACT_MAX: usize = REGISTERS / size_of::<u64>();
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Distinct {
     /// The values, as long as there are no registers.
-    exact: BTreeSet<u64>,
+    #[serde(serialize_with = "ascending")]
+    exact: HashSet<u64>,
     registers: Vec<u8>,
 }
 
@@ -50,7 +52,7 @@ impl Distinct {
 
     /// Returns the values, if there are few enough to be counted exactly.
     #[must_use]
-    pub fn exact(&self) -> Option<&BTreeSet<u64>> {
+    pub fn exact(&self) -> Option<&HashSet<u64>> {
         self.registers.is_empty().then_some(&self.exact)
     }
 
@@ -78,6 +80,10 @@ impl Distinct {
         self.registers.resize(REGISTERS, 0);
         std::mem::take(&mut self.exact).into_iter().for_each(|value| self.insert(value));
     }
+}
+
+fn ascending<S: Serializer>(values: &HashSet<u64>, to: S) -> Result<S::Ok, S::Error> {
+    BTreeSet::from_iter(values).serialize(to)
 }
 
 #[cfg(test)]

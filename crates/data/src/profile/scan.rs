@@ -11,6 +11,9 @@ use crate::Dataset;
 
 /// Minimum rows that a sample takes from a split, because opening a split has a cost.
 const SAMPLE_SPLIT_ROWS_MIN: u64 = 256;
+/// A thread announces this many of its splits at once. Those of one row group then share a decoder,
+/// and do not each decompress the same pages.
+const PLANNED_SPLITS: usize = 128;
 
 /// Statistics that can be collected for parts of the data and then combined.
 pub trait Statistics: Clone + Send + Sync {
@@ -61,7 +64,7 @@ impl Scan {
         });
         let start = || Scanned { statistics: empty.clone(), rows: 0, complete: true };
         let stopped = AtomicBool::new(false);
-        let read = |split: &Split| -> Result<Scanned<S>> {
+        let read = |data: &dyn Dataset, split: &Split| -> Result<Scanned<S>> {
             let split = Arc::new(split.clone());
             let mut part = start();
             for chunk in data.open(&split)? {
@@ -80,9 +83,15 @@ impl Scan {
         std::thread::scope(|scope| {
             let spawn = |first| {
                 let (sender, receiver) = mpsc::sync_channel(1);
-                let mut own = splits.iter().skip(first).step_by(threads);
+                let own = splits.iter().skip(first).step_by(threads);
+                let own = Vec::from_iter(own.map(|(_, split)| split.clone()));
                 let read = &read;
-                scope.spawn(move || own.all(|(_, split)| sender.send(read(split)).is_ok()));
+                let read_all = move |plan: &[Split]| {
+                    let planned = data.planned(plan);
+                    let data = planned.as_deref().unwrap_or(data);
+                    plan.iter().all(|split| sender.send(read(data, split)).is_ok())
+                };
+                scope.spawn(move || own.chunks(PLANNED_SPLITS).all(read_all));
                 receiver
             };
             let receivers: Vec<_> = (0..threads).map(spawn).collect();

@@ -1,6 +1,5 @@
 //! Tests of column statistics and of the schemas that are suggested from them.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
@@ -261,7 +260,7 @@ fn table_keys_are_those_of_the_encoder() {
     let rows = Vec::from_iter(tables.iter().map(|(name, keys)| (&**name, keys.count())));
     assert_eq!(rows, [("a", 90), ("a_x_x_bucket", 100), ("x_bucket", 2)]);
     let batch = all(&[&dir.name("a.csv")], schema.clone()).unwrap();
-    let crossed = BTreeSet::from_iter(batch.features[3].keys.iter().copied());
+    let crossed = batch.features[3].keys.iter().copied().collect();
     assert_eq!(tables["a_x_x_bucket"].exact(), Some(&crossed));
     writeln!(text, "1,1,many").unwrap();
     assert!(message(count(&text)).contains("row 602, column \"x\""));
