@@ -4,7 +4,6 @@
 //! batch, so its keys never depend on other records.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 
@@ -133,7 +132,7 @@ fn is_vector(entries: &Record) -> bool {
 /// The fields that some records have.
 #[derive(Debug, Default)]
 pub(crate) struct Outline {
-    fields: BTreeMap<Vec<u8>, Outline>,
+    fields: foldhash::HashMap<Vec<u8>, Outline>,
     /// The order in which the field first appeared in its parent.
     position: usize,
     is_list: bool,
@@ -142,7 +141,14 @@ pub(crate) struct Outline {
 impl Outline {
     pub(crate) fn add(&mut self, record: &Record) {
         for (key, value) in record {
-            self.field(key).add_value(value);
+            let position = self.fields.len();
+            match self.fields.get_mut(&**key) {
+                Some(field) => field.add_value(value),
+                None => {
+                    let new = Self { position, ..Self::default() };
+                    self.fields.entry(key.to_vec()).or_insert(new).add_value(value);
+                }
+            }
         }
     }
 
@@ -155,11 +161,6 @@ impl Outline {
             Value::Object(entries) if !is_vector(entries) => self.add(entries),
             _ => {}
         }
-    }
-
-    fn field(&mut self, key: &[u8]) -> &mut Self {
-        let position = self.fields.len();
-        self.fields.entry(key.into()).or_insert_with(|| Self { position, ..Self::default() })
     }
 
     /// Returns the dotted name of each column, and whether it holds lists.
