@@ -61,8 +61,8 @@ impl RowCache {
     }
 
     /// Returns the position of every key, and the distinct keys that must be pulled. Their
-    /// positions become valid once they are passed to [`RowCache::extend`]. [`PADDING_KEY`] and
-    /// `padding` have the position [`RowCache::PADDING`].
+    /// positions follow those of the cached rows. [`PADDING_KEY`] and `padding` have the position
+    /// [`RowCache::PADDING`].
     #[must_use]
     pub fn locate(&self, keys: &[u64], padding: Option<u64>) -> (Vec<u32>, UniqueKeys) {
         let index = self.index.get_or_init(|| self.keys().zip(0..).collect());
@@ -95,29 +95,24 @@ impl RowCache {
         self.added.values.extend_from_slice(values);
     }
 
-    /// Removes the rows that were added since the cache had `len` rows.
-    pub fn truncate(&mut self, len: usize) {
-        let kept = len.saturating_sub(self.rows.keys.len()).min(self.added.keys.len());
-        let removed = self.added.keys.drain(kept..);
-        match self.index.get_mut() {
-            Some(index) => removed.for_each(|key| _ = index.remove(&key)),
-            None => drop(removed),
-        }
-        self.added.values.truncate(kept * self.rows.table.dim() as usize);
-    }
-
     /// Appends the rows at `positions` to `selection`, once each, and changes `positions` to point
     /// there. Rows that no lookup needs are left out, because pushing a gradient of zero would
-    /// create them and apply weight decay.
-    pub fn select(&self, positions: &mut [u32], selection: &mut Selection) {
+    /// create them and apply weight decay. `pulled` has the missing rows, unless they were added.
+    pub fn select(&self, pulled: Selection, positions: &mut [u32], selection: &mut Selection) {
+        if self.count() == 0 && selection.keys.is_empty() {
+            // A lookup needs every row that was pulled for it.
+            *selection = pulled;
+            return;
+        }
         let dim = self.rows.table.dim() as usize;
-        let mut ranks = vec![Self::PADDING; self.count()];
+        let mut ranks = vec![Self::PADDING; self.count() + pulled.keys.len()];
         for &position in positions.iter().filter(|&&position| position != Self::PADDING) {
             ranks[position as usize] = 0;
         }
-        selection.values.reserve(self.count().min(positions.len()) * dim);
+        selection.values.reserve(ranks.len().min(positions.len()) * dim);
         let values = self.rows.values.chunks_exact(dim).chain(self.added.values.chunks_exact(dim));
-        let rows = self.keys().zip(values);
+        let rows =
+            self.keys().chain(pulled.keys).zip(values.chain(pulled.values.chunks_exact(dim)));
         for (rank, (key, row)) in ranks.iter_mut().zip(rows).filter(|(rank, _)| **rank == 0) {
             *rank = selection.keys.len() as u32;
             selection.keys.push(key);
@@ -142,17 +137,22 @@ mod tests {
         let mut cache = RowCache::from(rows);
         assert_eq!(cache.locate(&[7, 5, 7], None), (vec![1, 0, 1], vec![]));
         assert_eq!(cache.locate(&[7, 5, 7], Some(5)).0, [1, RowCache::PADDING, 1]);
-        let (mut positions, missing) = cache.locate(&[9, 7, 0, 9, PADDING_KEY, 8], Some(0));
+        let (positions, missing) = cache.locate(&[9, 7, 0, 9, PADDING_KEY, 8], Some(0));
         assert_eq!(missing, [8, 9]);
-        cache.extend(&missing, &[0.8, 0.9]);
-
-        let mut selection = Selection { keys: vec![1], values: vec![0.1] };
-        cache.select(&mut positions, &mut selection);
-        assert_eq!(positions, [3, 1, RowCache::PADDING, 3, RowCache::PADDING, 2]);
-        let expected = Selection { keys: vec![1, 7, 8, 9], values: vec![0.1, 0.7, 0.8, 0.9] };
-        assert_eq!(selection, expected);
-
-        cache.truncate(2);
+        let pulled = || Selection { keys: vec![8, 9], values: vec![0.8, 0.9] };
+        let select = |cache: &RowCache, pulled| {
+            let mut positions = positions.clone();
+            let mut selection = Selection { keys: vec![1], values: vec![0.1] };
+            cache.select(pulled, &mut positions, &mut selection);
+            assert_eq!(positions, [3, 1, RowCache::PADDING, 3, RowCache::PADDING, 2]);
+            let expected = Selection { keys: vec![1, 7, 8, 9], values: vec![0.1, 0.7, 0.8, 0.9] };
+            assert_eq!(selection, expected);
+        };
+        select(&cache, pulled());
         assert_eq!(cache.locate(&[7, 9], None), (vec![1, 2], vec![9]));
+
+        cache.extend(&missing, &pulled().values);
+        select(&cache, Selection::default());
+        assert_eq!(cache.locate(&[7, 9], None), (vec![1, 3], vec![]));
     }
 }

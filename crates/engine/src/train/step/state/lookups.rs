@@ -56,13 +56,13 @@ impl StepState {
             let mut dim = 0;
             for ((table, (mut positions, missing)), values) in results.by_ref().take(group.len()) {
                 let Some(cache) = self.rows.get_mut(table.name()) else { continue };
-                let cached = cache.count();
                 let selected = found.selection.keys.len();
-                cache.extend(&missing, &values);
-                cache.select(&mut positions, &mut found.selection);
-                if !trains {
-                    cache.truncate(cached);
+                let mut pulled = Selection { keys: missing, values };
+                if trains {
+                    let Selection { keys, values } = std::mem::take(&mut pulled);
+                    cache.extend(&keys, &values);
                 }
+                cache.select(pulled, &mut positions, &mut found.selection);
                 found.counts.push(found.selection.keys.len() - selected);
                 all.append(&mut positions);
                 dim = table.dim() as usize;
