@@ -253,6 +253,10 @@ impl<'a> Scan<'a> {
             if index < block.len() && eligible.allowed.as_ref().is_none_or(|all| all[first + index])
             {
                 self.add_candidate(block, index);
+                // The first block would otherwise pass whole, before there is a threshold.
+                if self.candidates.len() > self.query.k.max(GROUP_ITEMS) {
+                    self.score_candidates(block, first);
+                }
             }
         }
     }
