@@ -72,7 +72,8 @@ pub(crate) struct Config {
     #[arg(long, value_name = "DIR")]
     pub(crate) scratch_dir: Option<PathBuf>,
     /// Memory for the rows of all models. If their tables need more than three quarters of it, a
-    /// quarter caches the frequent rows (default: the memory of the container or machine)
+    /// quarter caches the frequent rows. In a group, up to a sixteenth caches the rows of peers
+    /// (default: the memory of the container or machine)
     #[arg(long, value_name = "BYTES")]
     pub(crate) row_memory: Option<u64>,
     /// Addresses of all servers of a group that holds the models together, including this one. Give
