@@ -5,6 +5,7 @@ mod pages;
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use arrow_array::{ArrayRef, BooleanArray, NullArray, RecordBatch};
@@ -343,12 +344,21 @@ impl Scan {
         let path = file.object.path.clone();
         let mut rows = self.rows.clone();
         let leaves = Vec::from_iter(self.leaves());
-        let mut decoder = Some(self.continue_or_start(&path, handle, &order)?);
+        let mut decoder = Some(self.continue_or_start(&path, handle.clone(), &order)?);
         let deleted = within(&file.deleted, rows.clone()).to_vec();
         Ok(split::reader(move || {
             while let Some(decoder) = decoder.as_mut().filter(|_| !rows.is_empty()) {
                 let corrupt = |error: ArrowError| corrupt(&path, rows.start + 1, &error);
-                let stored = decoder.next(rows.end - rows.start).map_err(corrupt)?;
+                let stored = match decoder.next(rows.end - rows.start) {
+                    // The fault may be in a later split, whose own rows the error must name.
+                    Err(_) if !decoder.unread.is_empty() => {
+                        *decoder =
+                            self.decoder(&path, handle.clone(), [rows.clone()].into(), None)?;
+                        decoder.unread.clear();
+                        continue;
+                    }
+                    stored => stored.map_err(corrupt)?,
+                };
                 let (fields, arrays) = self.select(&stored).map_err(corrupt)?;
                 let read = rows.start..rows.start + stored.num_rows() as u64;
                 let all = batch(&path, ArrowSchema::new(fields).into(), arrays, stored.num_rows())?;
@@ -526,9 +536,14 @@ struct Decoder {
 
 impl Decoder {
     fn next(&mut self, rows_max: u64) -> std::result::Result<RecordBatch, ArrowError> {
-        let short = || Err(ArrowError::ParseError("the file has fewer rows than it states".into()));
-        let batch =
-            self.rest.take().map(Ok).or_else(|| self.batches.next()).unwrap_or_else(short)?;
+        let fail = |problem: &str| Err(ArrowError::ParseError(problem.into()));
+        // parquet 60 panics on some damaged pages, such as one with an overlong varint.
+        let decode = || {
+            let decoded = catch_unwind(AssertUnwindSafe(|| self.batches.next()));
+            decoded.unwrap_or_else(|_| Some(fail("a page cannot be decoded")))
+        };
+        let batch = self.rest.take().map(Ok).or_else(decode);
+        let batch = batch.unwrap_or_else(|| fail("the file has fewer rows than it states"))?;
         let count = batch.num_rows().min(rows_max as usize);
         if count == batch.num_rows() {
             return Ok(batch);

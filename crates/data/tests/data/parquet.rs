@@ -10,10 +10,12 @@ use arrow_array::{
     Int64Array, LargeStringArray, ListArray, RecordBatch, StringArray, Time32MillisecondArray,
     Time64MicrosecondArray,
 };
-use downpour_data::{Dataset, EpochOptions, open};
-use downpour_features::{Encoder, Part, Salt, Split};
+use downpour_data::profile::{Profile, Scan};
+use downpour_data::{Dataset, EpochOptions, open, open_all_columns};
+use downpour_features::{Encoder, FileSpec, Part, Salt, Split};
 use parquet::arrow::ArrowWriter;
 use parquet::basic::Compression;
+use parquet::file::metadata::{PageIndexPolicy, ParquetMetaDataReader};
 use parquet::file::properties::{EnabledStatistics, WriterProperties};
 
 use crate::{TestDir, all, batches, message, options, rows, schema};
@@ -231,6 +233,27 @@ fn truncated_file_and_corrupt_page_are_reported() {
     let damaged = dir.file("damaged.parquet", damaged);
     let error = message(all(&[&damaged], schema));
     assert!(error.starts_with("damaged.parquet: corrupt data near row 1"), "{error}");
+}
+
+#[test]
+fn page_that_makes_the_library_panic_is_reported_at_its_own_split() {
+    let dir = TestDir::new();
+    let values = Int64Array::from_iter_values((0..30_000).map(|row| row % 100));
+    let file = write(&dir, vec![("a", Arc::new(values))], 30_000);
+    let reader = ParquetMetaDataReader::new().with_offset_index_policy(PageIndexPolicy::Required);
+    let metadata = reader.parse_and_finish(&File::open(&file).unwrap()).unwrap();
+    let end = metadata.page_index_for_row_group(0).page_locations(0).unwrap()[41].offset as usize;
+    let mut bytes = std::fs::read(&file).unwrap();
+    // These are the runs of the page that starts at row 20,481. Each begins with a varint.
+    bytes[end - 450..end].fill(0xff);
+    let damaged = dir.file("damaged.parquet", bytes);
+    let files = open_all_columns(&[damaged], &FileSpec::default()).unwrap().split_size(100, 1);
+    for threads in [1, 8] {
+        let scan = Scan { threads: threads.try_into().unwrap(), sample_rows: None };
+        let error = message(scan.run(&files, &Profile::default(), |_| {}));
+        let expected = "damaged.parquet: corrupt data near row 20401 ";
+        assert!(error.starts_with(expected) && error.contains("cannot be decoded"), "{error}");
+    }
 }
 
 #[test]
