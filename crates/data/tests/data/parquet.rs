@@ -236,7 +236,7 @@ fn truncated_file_and_corrupt_page_are_reported() {
 }
 
 #[test]
-fn page_that_makes_the_library_panic_is_reported_at_its_own_split() {
+fn page_that_makes_the_library_panic_is_reported_at_its_split() {
     let dir = TestDir::new();
     let values = Int64Array::from_iter_values((0..30_000).map(|row| row % 100));
     let file = write(&dir, vec![("a", Arc::new(values))], 30_000);
