@@ -613,7 +613,9 @@ class Lifecycle(RuleBasedStateMachine):
     def export(self, negated):
         path = self.root / f"export-{next(self.numbers)}"
         self.live = replace(self.live, negated=negated)
-        predict = (lambda key: -self.counter(key)) if negated else None
+        # Whatever `predict` refers to counts among the model's attributes, and `self` changes.
+        counter = self.counter
+        predict = (lambda key: -counter(key)) if negated else None
         self.record("own", export(self.job, path, predict))
         assert scores(path) == self.live.scores()
 
