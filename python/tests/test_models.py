@@ -62,11 +62,11 @@ def data(tmp_path_factory):
     )
 
 
-def fit(job, name, data, epochs, seed=0):
+def fit(job, name, data, epochs, seed=0, batch_size=50):
     torch.manual_seed(seed)
     model = MODELS[name]()
     job.optimizer(model, Adagrad(0.2), Adam(0.03))
-    history = job.fit(model, data, batch_size=50, epochs=epochs)
+    history = job.fit(model, data, batch_size=batch_size, epochs=epochs)
     return model, {entry["epoch"]: entry["loss"] for entry in history["train"]}
 
 
@@ -162,7 +162,8 @@ def test_model_trains_and_validates_on_its_device(job, data, name):
 def test_two_synchronous_workers_draw_negatives(cluster, job, data, name):
     def work(job, barrier):
         barrier.wait()
-        return fit(job, name, data, epochs=4)[1]
+        # The first step has no negatives and a small loss, so it must weigh little in its epoch.
+        return fit(job, name, data, epochs=4, batch_size=15)[1]
 
     job.consistency = "sync"
     first, second = in_two_workers(cluster, job, work)
@@ -338,3 +339,36 @@ def test_regression_soon_learns_a_large_mean(job, build):
     torch.manual_seed(0)
     job.fit(build(schema), data, batch_size=32, progress=False)
     assert job.evaluate(data, progress=False)["rmse"] < 3
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_packed_histories_give_sasrec_the_gradients_of_padded_ones(job, monkeypatch, seed):
+    random = np.random.default_rng(seed)
+    lengths = [0, 12, *random.geometric(0.4, 30)]
+    rows = {"seen": [random.integers(0, 9, length).tolist() for length in lengths]}
+    schema = {"dim": 8, "key": [{"column": "item"}, {**SEEN, "max_len": 9}]}
+    model = SASRec(schema, heads=2, dropout=0.0)
+    optimizer = job.optimizer(model)
+    [batch] = downpour.Dataset(rows | {"item": random.integers(0, 9, 32)}, schema)
+    model.training_loss(batch).backward()
+    optimizer.step()
+    rows_seen = []
+    model.blocks[0].register_forward_hook(lambda _, inputs, __: rows_seen.append(len(inputs[0])))
+
+    def gradients():
+        optimizer.zero_grad()
+        (loss := model.training_loss(batch)).backward()
+        found = (own.grad.flatten().tolist() for own in model.parameters() if own.grad is not None)
+        return [loss.item(), *(value for own in found for value in own)]
+
+    packed = gradients()
+    monkeypatch.setattr("downpour.models._sasrec.pack", lambda *_: None)
+    assert packed == pytest.approx(gradients(), abs=1e-5)
+    assert rows_seen[0] < 20 and rows_seen[1] == 32
+
+
+def test_sasrec_trains_only_the_items_of_short_histories(job):
+    schema = {"dim": 8, "key": [{"column": "item"}, SEEN]}
+    job.fit(SASRec(schema), {"seen": [["a", "b"], ["c"], []] * 8, "item": ["d"] * 24}, batch_size=8)
+    keys, _ = job.table("item").to_numpy()
+    assert keys.tolist() == sorted(downpour.hash_ids("item", list("abcd")).tolist())

@@ -236,3 +236,17 @@ def test_typed_ids_and_other_spellings_have_the_keys_of_a_schema(job):
     for value in (1.5, 2.0**53, np.float32(2**24), "1.2345678901234568e+18"):
         with pytest.raises(ValueError, match=r"ids.*(not an integer|lost digits)"):
             downpour.hash_ids("item", [value])
+
+
+@pytest.mark.parametrize("module", [Embedding, EmbeddingBag])
+def test_padding_that_pytorch_has_rounded_is_refused(job, module):
+    embedding, _ = attached(job, module("t", DIM))
+    lists = [torch.tensor([1, 2]), torch.tensor([3])]
+    padded = nn.utils.rnn.pad_sequence(lists, batch_first=True, padding_value=downpour.PADDING)
+    for ids in (padded, nn.functional.pad(lists[0][None], (0, 1), value=downpour.PADDING)):
+        with pytest.raises(ValueError, match="PADDING rounded to a float"):
+            embedding(ids)
+    exact = padded.masked_fill(torch.tensor([[False, False], [False, True]]), downpour.PADDING)
+    assert torch.equal(
+        embedding(exact)[1].view(-1, DIM).sum(0), embedding(lists[1][None]).view(DIM)
+    )

@@ -36,6 +36,7 @@ from downpour._training.tables._item_set import SharedItems
 from downpour._training.tables._whole_tables import WholeTables
 from downpour.data import _signature
 from downpour.data._batch import Batch
+from downpour.data._keys import refuse_rounded_padding
 from downpour.data._sampled import SampledReads
 from downpour.data._schema import Schema
 from downpour.data._signature import Outputs
@@ -368,6 +369,7 @@ class AttachedModel:
         self, module: EmbeddingModule, requests: Sequence[Request], argument: str, ids: object
     ) -> list[Found]:
         for request in requests:
+            refuse_rounded_padding(request.keys, argument)
             self.session.key_kinds.check_all(*request, argument)
         in_training = self.trains and (module.training or module in self.eval_mode.trained)
         records = self.trains and torch.is_grad_enabled()

@@ -22,6 +22,7 @@ _Integer = TypeVar("_Integer", bound=np.integer[Any])
 Ids = ArrayLike | Sequence[object]
 
 _EXPECTED = "integers or strings"
+_ROUNDED_PADDING = int(float(_native.PADDING))
 #: The most integers of a call that are looked up both as keys and as IDs.
 _PROBED_MAX = 256
 
@@ -236,6 +237,15 @@ def checked_rows(keys: Keys, rows: ArrayLike, dim: int, argument: str) -> NDArra
     if len(distinct(keys)) < len(keys) or (keys == _native.PADDING).any():
         raise ValueError("ids has a repeated or missing value")
     return array
+
+
+def refuse_rounded_padding(keys: Keys, argument: str) -> None:
+    """Fails for padding that has been a float. It would have a row, and pass a model's masks."""
+    if _ROUNDED_PADDING in keys:
+        raise ValueError(
+            f"{argument} has downpour.PADDING rounded to a float, as F.pad and pad_sequence do "
+            "with their value; pad with torch.full and torch.cat, or with masked_fill"
+        )
 
 
 class KeyKinds:

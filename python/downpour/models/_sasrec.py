@@ -7,6 +7,7 @@ from downpour.data._schema import TARGET_LAG
 from downpour.init import Normal
 from downpour.models import _sampling
 from downpour.models._layers import SchemaSource, refuse_parallel_columns, to_device
+from downpour.models._packing import pack
 from downpour.nn import Embedding, ItemSet
 
 
@@ -80,6 +81,7 @@ class SASRec(nn.Module):
         self.item_feature = item.name
         self.history_feature = history.name
         self.uniform_negatives = uniform_negatives
+        self.heads = heads
         dim = item.dim
         storage = schema.storage.get(item.table)
         # Each module counts the samples that it looks up, so the negatives need another one.
@@ -94,16 +96,27 @@ class SASRec(nn.Module):
         self.norm = nn.LayerNorm(dim)
         self.item_set = ItemSet(schema, item.name, count_histories=True)
 
-    def _encode(self, history: Tensor) -> Tensor:
+    def _encode(self, history: Tensor, lengths: Tensor) -> Tensor:
         """Maps `[batch, max_len]` keys to `[batch, max_len, dim]` queries for the next item."""
         length, dim = self.positions.shape
-        states = self.dropout(self.history(history) * dim**0.5 + self.positions)
-        # Padding comes last, so the causal mask hides it too.
-        mask = nn.Transformer.generate_square_subsequent_mask(length, states.device)
-        for block in self.blocks:
-            states = block(states, mask, is_causal=True)
+        states = self.history(history) * dim**0.5 + self.positions
+        # A graph needs fixed shapes, and a GPU would have to get the indices.
+        is_eager = self.training and states.is_cpu and not torch.compiler.is_compiling()
+        if is_eager and (packing := pack(lengths.clamp(min=1), length)) is not None:
+            mask = packing.causal_mask().repeat_interleave(self.heads, 0)
+            states = packing.unpack(self._attend(packing.apply(states), mask, is_causal=False))
+        else:
+            # Padding comes last, so the causal mask hides it too.
+            mask = nn.Transformer.generate_square_subsequent_mask(length, states.device)
+            states = self._attend(states, mask, is_causal=True)
         queries: Tensor = self.norm(states)
         return queries
+
+    def _attend(self, states: Tensor, mask: Tensor, is_causal: bool) -> Tensor:
+        states = self.dropout(states)
+        for block in self.blocks:
+            states = block(states, mask, is_causal=is_causal)
+        return states
 
     def _is_last(self, batch: Batch) -> Tensor:
         """Marks the position of each history's newest item, or the first one if it is empty."""
@@ -115,7 +128,7 @@ class SASRec(nn.Module):
         history = batch[self.history_feature]
         if self.training:
             self.item_set.observe(batch)
-        queries = self._encode(history)
+        queries = self._encode(history, batch.lengths(self.history_feature))
         is_last = to_device(self._is_last(batch), queries.device)
         user = (queries * is_last.to(queries).unsqueeze(2)).sum(1)
         vectors = {"user": user, "item": self.item_vectors(batch)}
@@ -134,7 +147,8 @@ class SASRec(nn.Module):
         length = history.shape[1]
         # Column i has the target after position i, and the position whose query predicts it.
         is_last = self._is_last(batch)
-        shifted = F.pad(history[:, 1:], (0, 1), value=PADDING)
+        # `F.pad` would round PADDING to a float, and so to another key.
+        shifted = torch.cat([history[:, 1:], torch.full_like(history[:, :1], PADDING)], 1)
         targets = torch.where(is_last, item.unsqueeze(1), shifted)  # [batch, max_len]
         sources = torch.arange(length, device=history.device).expand_as(history)
         is_target = targets != PADDING
