@@ -49,13 +49,14 @@ def connect(scratch: Path, memory: int) -> Iterator[Database]:
     limit = int((memory - _OWN_BYTES) * _DATABASE_SHARE)
     threads = max(1, min(os.cpu_count() or 1, limit // _THREAD_BYTES))
     try:
-        # Tables in a file are compressed, and an event costs the same whether or not they fit.
         config: dict[str, str | bool | int | float | list[str]] = {
             "autoinstall_known_extensions": False,
             "threads": 1,
         }
-        with duckdb.connect(scratch / "tables.duckdb", config=config) as database:
-            database.execute("pragma disable_checkpoint_on_shutdown")
+        # A database in a file would compress and log each table, although most are read once.
+        with duckdb.connect(":memory:", config=config) as database:
+            # In an interactive session, DuckDB would print a bar for each query.
+            database.execute("set enable_progress_bar = false")
             database.execute("set temp_directory = ?", [str(scratch / "spill")])
             database.execute(f"set memory_limit = '{limit}B'; set variable threads = {threads}")
             database.execute("set global TimeZone = 'UTC'")

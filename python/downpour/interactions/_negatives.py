@@ -14,8 +14,9 @@ def with_negatives(database: Database, samples: str, settings: Settings, part: i
     if settings.offered_for is not None:
         time = "epoch(time)" if has_dates(database) else "time"
         period, reach = f"floor({time} / {settings.offered_for})::bigint", "[0, 1]"
-    # Unlike `hash`, this is the same in every version of DuckDB.
-    random = f"md5_number_lower(concat_ws(' ', {settings.seed}, seq, draw))"
+    # Unlike `hash`, this is the same in every version of DuckDB. `md5_number_lower` has the same
+    # result, but takes four times as long in DuckDB 2.0.1.
+    random = f"(md5_number(concat_ws(' ', {settings.seed}, seq, draw)) >> 64)::ubigint"
     known = f"from events where part <= {part} union all by name from"
     # The items that are on offer at a moment have the lowest numbers of its period.
     database.execute(f"""
