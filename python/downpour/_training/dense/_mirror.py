@@ -563,9 +563,9 @@ class Mirror:
 
     def _store_resets(self) -> dict[Variable, Floats]:
         """A reset that every worker makes must count once, so it replaces the job's values."""
-        if self._store is None or not self.merged_buffers:
+        resettable = [buffer for buffer in self.merged_buffers if buffer.rule != "last"]
+        if self._store is None or not resettable:
             return {}
-        resettable = (buffer for buffer in self.merged_buffers if buffer.rule != "last")
         changed = [buffer for buffer in resettable if buffer.may_have_changes()]
         is_reset = download({buffer: buffer.is_reset() for buffer in changed})
         reset = download({buffer: buffer.encode() for buffer in changed if is_reset[buffer]})
@@ -647,10 +647,12 @@ class Mirror:
     def _store_assigned(self, buffers: Sequence[Variable]) -> dict[Variable, Floats]:
         if self._store is None or not buffers:
             return {}
-        is_assigned = download({buffer: buffer.is_assigned() for buffer in buffers})
-        assigned = {buffer: buffer.tensor for buffer in buffers if is_assigned[buffer]}
         are_observed = self._has_run_outside_step
         self._has_run_outside_step = False
+        if not (doubtful := list(filter(Variable.may_be_assigned, buffers))):
+            return {}
+        is_assigned = download({buffer: buffer.is_assigned() for buffer in doubtful})
+        assigned = {buffer: buffer.tensor for buffer in doubtful if is_assigned[buffer]}
         if not assigned:
             return {}
         if not (are_observed and self._store.has_fixed_rounds()):

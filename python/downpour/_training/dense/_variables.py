@@ -115,6 +115,13 @@ class Variable:
         is_like = kept is not None and (kept.shape, kept.device) == (tensor.shape, tensor.device)
         return kept if is_like else None
 
+    def may_be_assigned(self) -> bool:
+        """Returns False only if `is_assigned` would, and that takes no waiting for a device."""
+        tensor, kept = self.tensor, self._snapshot
+        if tensor is not self._versioned or kept is None or not (tensor.is_cpu and kept.is_cpu):
+            return True
+        return _torch_private.version(tensor) != self.version or not torch.equal(kept, tensor)
+
     def is_assigned(self) -> Tensor:
         """Returns whether a buffer has been set since `mark_as_shared`, without waiting for it."""
         if self._versioned is None or self._snapshot is None:
