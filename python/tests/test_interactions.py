@@ -412,3 +412,11 @@ def test_spark_sql_of_the_guide_gives_the_same_samples(tmp_path, monkeypatch):
     for row in negatives:
         assert offered[row.item] <= row.time < chosen.get((row.user, row.item), 99)
     assert len({row.item for row in negatives}) > 0.8 * len(offered)
+
+
+def test_the_limit_on_memory_does_not_change_the_samples(tmp_path):
+    small, large = (
+        parts(prepare(LOG, tmp_path / memory, "clicks", history=4, memory=memory))
+        for memory in ("512MiB", "4GiB")
+    )
+    assert small == large and all(small)

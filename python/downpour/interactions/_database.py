@@ -27,6 +27,10 @@ _MEMORY_MIN = 512 << 20
 _OWN_BYTES = 160 << 20
 #: The share of the rest that DuckDB gets. Its allocator keeps some of what it has freed.
 _DATABASE_SHARE = 0.7
+#: From this limit on, tables stay in memory until they must spill. In a file, each would be
+#: compressed and logged, which takes over a third of the time. But the allocator keeps more.
+_IN_MEMORY_MIN = 2 << 30
+_IN_MEMORY_SHARE = 0.6
 _THREAD_BYTES = 192 << 20
 #: DuckDB divides its work by groups of this many rows. With fewer, further threads only spin.
 _GROUP_ROWS = 122_880
@@ -46,15 +50,18 @@ def connect(scratch: Path, memory: int) -> Iterator[Database]:
     except ModuleNotFoundError:
         raise ModuleNotFoundError("prepare needs DuckDB; run `pip install duckdb`") from None
 
-    limit = int((memory - _OWN_BYTES) * _DATABASE_SHARE)
+    path, share = str(scratch / "tables.duckdb"), _DATABASE_SHARE
+    if memory >= _IN_MEMORY_MIN:
+        path, share = ":memory:", _IN_MEMORY_SHARE
+    limit = int((memory - _OWN_BYTES) * share)
     threads = max(1, min(os.cpu_count() or 1, limit // _THREAD_BYTES))
     try:
         config: dict[str, str | bool | int | float | list[str]] = {
             "autoinstall_known_extensions": False,
             "threads": 1,
         }
-        # A database in a file would compress and log each table, although most are read once.
-        with duckdb.connect(":memory:", config=config) as database:
+        with duckdb.connect(path, config=config) as database:
+            database.execute("pragma disable_checkpoint_on_shutdown")
             # In an interactive session, DuckDB would print a bar for each query.
             database.execute("set enable_progress_bar = false")
             database.execute("set temp_directory = ?", [str(scratch / "spill")])
