@@ -10,7 +10,7 @@ second pass is measured, so no row is new.
 cpu_ms      The CPU time of all servers per step.
 row_bytes   The resident memory of the servers per row and replica.
 
-Targets: 26 or 200 tables take at most 1.25 times the CPU time and 1.1 times the memory of one. An
+Targets: 26 or 200 tables take at most 1.15 times the CPU time and 1.1 times the memory of one. An
 unused disk adds at most 3% of CPU time.
 
 Requires Linux and the `downpour` package.

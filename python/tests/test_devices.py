@@ -1,5 +1,6 @@
 """Models on the device that `DOWNPOUR_TEST_DEVICE` names, and the main tests on the stub."""
 
+import json
 import os
 import subprocess
 import sys
@@ -121,6 +122,18 @@ def test_the_stub_supports_the_pytorch_of_the_default_tier():
 
 
 @pytest.mark.cpu
+@pytest.mark.full
+@pytest.mark.parametrize("case", ["eager", "graph"])
+def test_the_benchmark_runs_on_the_stub(case):
+    if reason := stub_library.unmet_requirement():
+        pytest.skip(reason)
+    script = Path(__file__).parents[2] / "bench/device.py"
+    command = [sys.executable, script, f"--case={case}", "--steps=12", "--output=json"]
+    figures = json.loads(subprocess.check_output(command).splitlines()[-1])[case]
+    assert figures["replays"] == (case == "graph") and figures["launches"] > 0
+
+
+@pytest.mark.cpu
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("tier", ["not full", pytest.param("full", marks=pytest.mark.full)])
 def test_device_tests_pass_on_the_stub(tier):
@@ -129,6 +142,9 @@ def test_device_tests_pass_on_the_stub(tier):
     # The stub must be loaded before PyTorch, so it gets a process of its own.
     markers = f"(device or cuda) and not cpu and {tier}"
     command = [sys.executable, "-m", "pytest", "-q", "-m", markers]
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        # In one process, these tests would be the longest part of a parallel run.
+        command += ["--numprocesses=2", "--dist=loadfile"]
     environment = os.environ | {"DOWNPOUR_TEST_DEVICE": "stub"}
     status = subprocess.run(command, cwd=Path(__file__).parent, env=environment).returncode
     assert status == 0 or (tier == "full" and status == pytest.ExitCode.NO_TESTS_COLLECTED)

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Protocol, cast
 
@@ -49,7 +49,7 @@ class Store(Protocol):
     def merge_dense(self, name: str, change: Floats) -> None: ...
 
 
-@dataclass(frozen=True)
+@dataclass
 class Reading:
     """What the end of a step needs of the dense tensors, on the host."""
 
@@ -406,16 +406,17 @@ class Mirror:
     ) -> Reading:
         """Returns a reading that is complete once `transfer` has been received."""
         gradients = {key: own.grad for key, own in served.items() if own.grad is not None}
-        findings = {} if self._detector is None else transfer.add(self._detector.findings())
         counts = self.counts_on_devices() if with_counts else []
-        if not (counts or self.has_buffers):
-            return Reading(transfer.add(gradients), {}, {}, {}, {}, findings)
-        return replace(
-            self._read_buffers(transfer),
-            gradients=transfer.add(gradients),
-            has_writes=findings,
-            counts=transfer.add({buffer: buffer.encode_if_new() for buffer in counts}),
-        )
+        if counts or self.has_buffers:
+            reading = self._read_buffers(transfer)
+            reading.counts = transfer.add({buffer: buffer.encode_if_new() for buffer in counts})
+        else:
+            reading = Reading({}, {}, {}, {}, {})
+        reading.gradients = transfer.add(gradients)
+        # The CUDA stub of the benchmarks expects flags at the end of a download.
+        if self._detector is not None:
+            reading.has_writes = transfer.add(self._detector.findings())
+        return reading
 
     def counts_on_devices(self) -> list[ExactBuffer]:
         """Returns the batch counts that travel with a step, since reading them would wait."""
