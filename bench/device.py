@@ -103,7 +103,8 @@ class StubClock:
         stub.skip_values()
         # Without values, every step would seem to change the quantiles of the numbers, and every
         # second one would wait for its own gradients.
-        mock.patch("downpour._training.dense._mirror.has_changes", return_value=False).start()
+        # A `Mock` would keep its arguments, and with them each step's pinned buffer.
+        mock.patch("downpour._training.dense._mirror.has_changes", lambda _: False).start()
         stub.state.launch_ns = LAUNCH_NS
 
     def end_step(self, is_warm_up):
