@@ -4,7 +4,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from support import in_two_workers, write_parquet
+from support import DEVICE, in_two_workers, write_parquet
 
 import downpour
 from downpour._training.dense._mirror import Mirror
@@ -115,6 +115,25 @@ def test_only_the_statistics_count_as_set_once():
     mirror.add_tensors(encoder, excluded=(), stored=set(), rules={})
     found = {buffer.path: buffer.is_set_once for buffer in mirror.merged_buffers}
     assert found == {"statistics": True, "counter": False}
+
+
+@pytest.mark.device
+@pytest.mark.parametrize("through_data", [False, True])
+def test_statistics_that_are_written_late_reach_the_job(cluster, job, tmp_path, through_data):
+    model = DCNv2(SCHEMA).to(DEVICE)
+    optimizer = job.optimizer(model)
+    for step, batch in enumerate(job.loader(sales(640), SCHEMA, 64, device=DEVICE)):
+        if step == 5:
+            statistics = model.numbers.statistics
+            (statistics.data if through_data else statistics).add_(1)
+            expected = statistics.cpu().clone()
+        optimizer.zero_grad()
+        model(batch).mean().backward()
+        optimizer.step()
+    job.save(tmp_path)
+    with cluster.job(job.name) as other:
+        other.attach(copy := DCNv2(SCHEMA))
+        assert copy.numbers.statistics.equal(expected)
 
 
 def test_a_missing_number_does_not_look_average(job):

@@ -433,7 +433,8 @@ class Mirror:
 
     def _read_buffers(self, transfer: Download) -> Reading:
         values = {variable: variable.tensor for variable in self.buffers}
-        changed = [buffer for buffer in self.merged_buffers if buffer.may_have_changes()]
+        unsettled = (buffer for buffer in self.merged_buffers if not buffer.is_settled)
+        changed = [buffer for buffer in unsettled if buffer.may_have_changes()]
         return Reading(
             {},
             transfer.add(values),

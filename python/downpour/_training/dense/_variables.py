@@ -347,6 +347,11 @@ class MergedBuffer(Variable):
             )
         return tensor, shared.to(tensor).reshape(tensor.shape)
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether steps need not compare it. A save finds a write through `data` all the same."""
+        return self.is_set_once and not self.is_touched()
+
     def may_have_changes(self) -> bool:
         """Returns False only if that takes no waiting for a device."""
         return not (self.tensor.is_cpu and torch.equal(*self._compared()))
@@ -374,6 +379,7 @@ class MergedBuffer(Variable):
         """Notes that the job has the changes so far, or that the next write is to undo them."""
         self._shared = self.tensor.detach().clone()
         self.written = None
+        super().mark_as_shared()
 
     def write(self, values: Floats, upload: Upload) -> None:
         if self.written is None or not np.array_equal(self.written, values):
@@ -381,6 +387,7 @@ class MergedBuffer(Variable):
             upload.add(self.decode(torch.from_numpy(values)), self.tensor.device, self._receive)
 
     def _receive(self, values: Tensor) -> None:
+        is_touched = self.is_touched()
         tensor, shared = self._compared()
         self._shared = values = values.to(tensor.dtype, copy=True)
         if self.rule == "sum":
@@ -395,6 +402,8 @@ class MergedBuffer(Variable):
             self.tensor.copy_(merged)
         elif not torch.equal(tensor, merged):
             setattr(self.module, self.attribute, merged)
+        if not is_touched:
+            super().mark_as_shared()
 
     def mark_as_shared(self) -> None:
         """Does nothing, because changes last until `forget_changes`."""
