@@ -2,11 +2,11 @@
 //!
 //! Arrow's writer takes no lists, and cannot keep a spreadsheet from computing a cell.
 
-use std::io::Write;
+use std::io::{self, Write};
 
 use arrow_array::RecordBatch;
 use arrow_cast::display::{ArrayFormatter, FormatOptions};
-use arrow_schema::{ArrowError, Schema};
+use arrow_schema::Schema;
 
 /// Writes a header and rows, with quotes as in RFC 4180. A missing value is an empty cell.
 ///
@@ -20,7 +20,7 @@ use arrow_schema::{ArrowError, Schema};
 /// writer.write_header(batch.schema_ref(), &mut text)?;
 /// writer.write(&batch, &mut text)?;
 /// assert_eq!(text, b"name\n\"a,b\"\n'=1+1\n");
-/// # Ok::<(), arrow_schema::ArrowError>(())
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
 pub struct CsvWriter {
@@ -47,7 +47,7 @@ impl CsvWriter {
     ///
     /// # Errors
     /// Fails if `out` does.
-    pub fn write_header(&mut self, schema: &Schema, out: &mut dyn Write) -> Result<(), ArrowError> {
+    pub fn write_header(&mut self, schema: &Schema, out: &mut dyn Write) -> io::Result<()> {
         schema.fields().iter().for_each(|field| self.add_cell(field.name()));
         self.end_line(out)
     }
@@ -56,15 +56,15 @@ impl CsvWriter {
     ///
     /// # Errors
     /// Fails if a value has no text, or if `out` fails.
-    pub fn write(&mut self, batch: &RecordBatch, out: &mut dyn Write) -> Result<(), ArrowError> {
+    pub fn write(&mut self, batch: &RecordBatch, out: &mut dyn Write) -> io::Result<()> {
         let options = FormatOptions::new().with_display_error(false);
         let columns = batch.columns().iter().map(|own| ArrayFormatter::try_new(own, &options));
-        let columns = columns.collect::<Result<Vec<_>, _>>()?;
+        let columns = columns.collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
         let mut cell = String::new();
         for row in 0..batch.num_rows() {
             for column in &columns {
                 cell.clear();
-                column.value(row).write(&mut cell)?;
+                column.value(row).write(&mut cell).map_err(io::Error::other)?;
                 self.add_cell(&cell);
             }
             self.end_line(out)?;
@@ -89,13 +89,13 @@ impl CsvWriter {
         line.push(*delimiter);
     }
 
-    fn end_line(&mut self, out: &mut dyn Write) -> Result<(), ArrowError> {
+    fn end_line(&mut self, out: &mut dyn Write) -> io::Result<()> {
         // The line break replaces the delimiter after the last cell.
         self.line.pop();
         self.line.push(b'\n');
         let written = out.write_all(&self.line);
         self.line.clear();
-        Ok(written?)
+        written
     }
 }
 
@@ -129,5 +129,13 @@ mod tests {
         assert_eq!(write(b'\t', true), (escaped.into(), 2));
         let raw = "@id,x\n=a\tb,-0.5\n\"x,\"\"y\"\"\",\n,\n\"1\n2\",2.0\n";
         assert_eq!(write(b',', false), (raw.into(), 0));
+    }
+
+    #[test]
+    fn failed_write_keeps_its_own_error() {
+        let names: ArrayRef = Arc::new(StringArray::from(vec!["longer than the output"]));
+        let batch = RecordBatch::try_from_iter([("name", names)]).unwrap();
+        let error = CsvWriter::new(b',', true).write(&batch, &mut &mut [0; 4][..]).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::WriteZero);
     }
 }

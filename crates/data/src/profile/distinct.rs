@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize, Serializer};
 /// Number of hash bits that select a register.
 const PRECISION: u32 = 14;
 const REGISTERS: usize = 1 << PRECISION;
-/// Maximum number of values that are counted exactly. They take as much memory as the registers.
+/// Maximum number of values that are counted exactly, in about twice the memory of the registers.
 const EXACT_MAX: usize = REGISTERS / size_of::<u64>();
 
 /// Counts distinct 64-bit values: exactly up to 2,048, and then with a HyperLogLog sketch of 16 KiB

@@ -155,4 +155,18 @@ mod tests {
         select(&cache, Selection::default());
         assert_eq!(cache.locate(&[7, 9], None), (vec![1, 3], vec![]));
     }
+
+    #[test]
+    fn empty_cache_selects_the_pulled_rows_after_earlier_ones() {
+        let cache = RowCache::new(TableHandle::new("t", 1, VariableId(1), 0, 1.into()));
+        let mut selection = Selection::default();
+        for first in [0, 2] {
+            let (mut positions, keys) = cache.locate(&[9, PADDING_KEY, 8, 9], None);
+            let pulled = Selection { keys, values: vec![0.8, 0.9] };
+            cache.select(pulled, &mut positions, &mut selection);
+            assert_eq!(positions, [first + 1, RowCache::PADDING, first, first + 1]);
+        }
+        let expected = Selection { keys: vec![8, 9, 8, 9], values: vec![0.8, 0.9, 0.8, 0.9] };
+        assert_eq!(selection, expected);
+    }
 }

@@ -57,11 +57,12 @@ impl StepState {
             for ((table, (mut positions, missing)), values) in results.by_ref().take(group.len()) {
                 let Some(cache) = self.rows.get_mut(table.name()) else { continue };
                 let selected = found.selection.keys.len();
-                let mut pulled = Selection { keys: missing, values };
-                if trains {
-                    let Selection { keys, values } = std::mem::take(&mut pulled);
-                    cache.extend(&keys, &values);
-                }
+                let pulled = if trains {
+                    cache.extend(&missing, &values);
+                    Selection::default()
+                } else {
+                    Selection { keys: missing, values }
+                };
                 cache.select(pulled, &mut positions, &mut found.selection);
                 found.counts.push(found.selection.keys.len() - selected);
                 all.append(&mut positions);
