@@ -34,7 +34,7 @@ class Packing(NamedTuple):
 
 
 def _gather(states: Tensor, indices: Tensor) -> Tensor:
-    return states.flatten(0, 1).index_select(0, indices.flatten()).unflatten(0, indices.shape)
+    return states.flatten(0, 1).index_select(0, indices.flatten()).view(*indices.shape, -1)
 
 
 def pack(lengths: Tensor, max_len: int) -> Packing | None:

@@ -112,8 +112,8 @@ class SASRec(nn.Module):
         queries: Tensor = self.norm(states)
         return queries
 
-    def _attend(self, states: Tensor, mask: Tensor, is_causal: bool) -> Tensor:
-        states = self.dropout(states)
+    def _attend(self, inputs: Tensor, mask: Tensor, is_causal: bool) -> Tensor:
+        states: Tensor = self.dropout(inputs)
         for block in self.blocks:
             states = block(states, mask, is_causal=is_causal)
         return states
