@@ -379,7 +379,8 @@ class MergedBuffer(Variable):
         """Notes that the job has the changes so far, or that the next write is to undo them."""
         self._shared = self.tensor.detach().clone()
         self.written = None
-        super().mark_as_shared()
+        if self.is_set_once:
+            super().mark_as_shared()
 
     def write(self, values: Floats, upload: Upload) -> None:
         if self.written is None or not np.array_equal(self.written, values):
@@ -387,7 +388,7 @@ class MergedBuffer(Variable):
             upload.add(self.decode(torch.from_numpy(values)), self.tensor.device, self._receive)
 
     def _receive(self, values: Tensor) -> None:
-        is_touched = self.is_touched()
+        is_settled = self.is_settled
         tensor, shared = self._compared()
         self._shared = values = values.to(tensor.dtype, copy=True)
         if self.rule == "sum":
@@ -402,7 +403,7 @@ class MergedBuffer(Variable):
             self.tensor.copy_(merged)
         elif not torch.equal(tensor, merged):
             setattr(self.module, self.attribute, merged)
-        if not is_touched:
+        if is_settled:
             super().mark_as_shared()
 
     def mark_as_shared(self) -> None:
