@@ -40,6 +40,10 @@ const BUFFERED_FILE_BYTES_MAX: u64 = 1 << 20;
 /// How long a request to a bucket is retried while the store is busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How the name of a directory starts that is deleted when its process ends, or after a crash. A
+/// store within one does not sync its files.
+pub const SCRATCH_PREFIX: &str = ".downpour-scratch-";
+
 /// A directory or bucket that stores checkpoints.
 #[derive(Clone, Debug)]
 pub struct Store {
@@ -140,6 +144,11 @@ impl Store {
     #[must_use]
     pub fn uri(&self) -> &str {
         &self.uri
+    }
+
+    /// Returns false for a store in a [scratch directory](SCRATCH_PREFIX).
+    fn is_durable(&self) -> bool {
+        !self.uri.split('/').any(|name| name.starts_with(SCRATCH_PREFIX))
     }
 
     /// Returns how many small requests to make at once. Buckets have a high latency, whereas each

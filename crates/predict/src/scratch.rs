@@ -5,10 +5,10 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use downpour_checkpoint::store::SCRATCH_PREFIX as PREFIX;
 use tempfile::{NamedTempFile, TempDir};
 use tracing::info;
 
-const PREFIX: &str = ".downpour-scratch-";
 /// The file that marks a directory as Downpour's. Its owner holds a lock on it.
 const LOCK_FILE: &str = "downpour.lock";
 

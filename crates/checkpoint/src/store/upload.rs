@@ -75,7 +75,9 @@ impl Store {
             _ if self.exists(object).await? => return Err(Error::Exists(self.full_name(object))),
             Backend::Directory(files) => {
                 let path = files.path_to_filesystem(&path).map_err(failed)?;
-                Target::File(Arc::new(self.on_disk(object, || StagedFile::create(path)).await?))
+                let is_durable = self.is_durable();
+                let staged = self.on_disk(object, move || StagedFile::create(path, is_durable));
+                Target::File(Arc::new(staged.await?))
             }
             Backend::Bucket(bucket) => {
                 let id = bucket.create_multipart(&path).await.map_err(failed)?;
@@ -240,8 +242,9 @@ impl Upload {
                 if let Backend::Directory(files) = &store.backend {
                     let path = files.path_to_filesystem(&store.path(object).await?);
                     let path = path.map_err(failed)?;
-                    let write = || {
-                        let staged = StagedFile::create(path)?;
+                    let is_durable = store.is_durable();
+                    let write = move || {
+                        let staged = StagedFile::create(path, is_durable)?;
                         let written = staged.write(&[(0, content)], false);
                         written.and_then(|()| staged.publish()).inspect_err(|_| staged.remove())
                     };
@@ -289,14 +292,19 @@ struct StagedFile {
     file: File,
     staged: PathBuf,
     path: PathBuf,
+    /// Otherwise the file is about to be read and deleted, and a small one never reaches the disk.
+    is_durable: bool,
 }
 
 impl StagedFile {
-    fn create(path: PathBuf) -> io::Result<Self> {
-        create_dir_durably(parent(&path))?;
+    fn create(path: PathBuf, is_durable: bool) -> io::Result<Self> {
+        match is_durable {
+            true => create_dir_durably(parent(&path))?,
+            false => fs::create_dir_all(parent(&path))?,
+        }
         let mut staged = path.clone().into_os_string();
         staged.push(format!("#{}", RandomState::new().hash_one(std::process::id())));
-        Ok(StagedFile { file: File::create_new(&staged)?, staged: staged.into(), path })
+        Ok(StagedFile { file: File::create_new(&staged)?, staged: staged.into(), path, is_durable })
     }
 
     fn write(&self, extents: &[Extent], write_back: bool) -> io::Result<()> {
@@ -308,12 +316,14 @@ impl StagedFile {
     }
 
     fn publish(&self) -> io::Result<()> {
-        self.file.sync_all()?;
-        evict(&self.file);
+        if self.is_durable {
+            self.file.sync_all()?;
+            evict(&self.file);
+        }
         // A mounted bucket uploads a file when one of its descriptors is closed.
         drop(self.file.try_clone()?);
         rename_new(&self.staged, &self.path)?;
-        File::open(parent(&self.path))?.sync_all()
+        if self.is_durable { File::open(parent(&self.path))?.sync_all() } else { Ok(()) }
     }
 
     fn remove(&self) {
@@ -453,12 +463,29 @@ async fn simulated_wait() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Access;
+    use crate::store::{Access, SCRATCH_PREFIX};
 
     #[test]
     fn large_file_respects_the_limit_on_parts() {
         for (bytes, parts) in [(0u64, 0), (21 << 20, 5), (1 << 40, PARTS_MAX)] {
             assert_eq!(bytes.div_ceil(part_bytes(bytes)), parts, "{bytes} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_store_in_a_scratch_directory_skips_its_syncs() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, is_durable) in [(SCRATCH_PREFIX, false), ("my.downpour-scratch-", true)] {
+            let uri = format!("file://{}/{name}1/checkpoints", dir.path().display());
+            let store = Store::open(&uri, Access::Write).unwrap();
+            assert_eq!(store.is_durable(), is_durable);
+            for (object, bytes) in [("job/small", 3), ("job/large", 2 * BUFFERED_FILE_BYTES_MAX)] {
+                let content = Bytes::from(vec![7; bytes as usize]);
+                store.create_from(object, content.clone()).await.unwrap();
+                assert!(store.read(object, bytes).await.unwrap() == content);
+                let again = store.create_from(object, content).await;
+                assert!(matches!(again, Err(Error::Exists(_))));
+            }
         }
     }
 
