@@ -62,10 +62,10 @@ def data(tmp_path_factory):
     )
 
 
-def fit(job, name, data, epochs, seed=0, batch_size=50):
+def fit(job, name, data, epochs, seed=0, batch_size=50, lr_scale=1.0):
     torch.manual_seed(seed)
     model = MODELS[name]()
-    job.optimizer(model, Adagrad(0.2), Adam(0.03))
+    job.optimizer(model, Adagrad(0.2 * lr_scale), Adam(0.03 * lr_scale))
     history = job.fit(model, data, batch_size=batch_size, epochs=epochs)
     return model, {entry["epoch"]: entry["loss"] for entry in history["train"]}
 
@@ -162,8 +162,9 @@ def test_model_trains_and_validates_on_its_device(job, data, name):
 def test_two_synchronous_workers_draw_negatives(cluster, job, data, name):
     def work(job, barrier):
         barrier.wait()
-        # The first step has no negatives and a small loss, so it must weigh little in its epoch.
-        return fit(job, name, data, epochs=4, batch_size=15)[1]
+        # The first epoch's mean must be high: its first step has no negatives and a small loss,
+        # and SASRec would learn these data in a few steps at the full rates.
+        return fit(job, name, data, epochs=4, batch_size=15, lr_scale=0.1)[1]
 
     job.consistency = "sync"
     first, second = in_two_workers(cluster, job, work)
