@@ -196,6 +196,36 @@ def test_purge_lists_what_is_named_and_fails(tmp_path):
 
 
 @pytest.mark.usefixtures("without_network")
+def test_an_erasure_that_has_no_effect_says_so(tmp_path, monkeypatch):
+    def run(command, *arguments):
+        result = cluster.psctl("table", command, JOB, "user", *arguments, "--yes", check=False)
+        return result.returncode, result.stderr
+
+    location = tmp_path / "checkpoints"
+    monkeypatch.chdir(tmp_path)
+    for name in ("requests.txt", "requests.csv", "notes.csv", "alan"):
+        (tmp_path / name).write_text("ada")
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        Visits(job).learn_and_save({"user": ["ada", "alan", "grace", "notes.csv"]})
+        for command, name in (("delete", "requests.txt"), ("purge", "requests.csv")):
+            status, message = run(command, "grace", "notes.csv", name)
+            assert (status, "pass it with --from" in message) == (2, True)
+        assert len(stored(job, "user")) == 4
+        # These are IDs, although files have their names.
+        assert run("delete", "notes.csv", "alan") == (0, "")
+        status, message = run("purge", "alan")
+        assert (status, "none of the IDs" in message) == (0, False)
+        status, message = run("purge", "Ada")
+        assert (status, "none of the IDs" in message) == (0, True)
+
+        cluster.psctl("checkpoint", "schedule", JOB, "--off", "--yes")
+        status, message = run("delete", "ada")
+        assert (status, "was not saved" in message) == (0, True)
+        assert stored(job, "user") == keys_of(["grace"]).tolist()
+
+
+@pytest.mark.usefixtures("without_network")
 def test_purge_lists_the_checkpoint_of_a_state_dict(tmp_path):
     location = tmp_path / "checkpoints"
     with Cluster(tmp_path) as cluster:

@@ -1,5 +1,7 @@
 //! Reads a list of IDs: a column of data files, or the lines of a text file.
 
+use std::path::Path;
+
 use downpour_core::setting::Setting;
 use downpour_features::encode::column::{Column, Scratch};
 use downpour_features::encode::rules::PLAIN;
@@ -23,7 +25,17 @@ pub struct IdFiles {
     pub column: Option<String>,
 }
 
+fn is_text(path: &str) -> bool {
+    FileName::new(path).plain.to_lowercase().ends_with(".txt")
+}
+
 impl IdFiles {
+    /// Returns true if `path` is a local file whose name has the extension of a list of IDs.
+    #[must_use]
+    pub fn is_list(path: &str) -> bool {
+        (is_text(path) || FileName::new(path).format.is_some()) && Path::new(path).is_file()
+    }
+
     /// Passes the canonical text of each ID to `each`, and skips empty ones. `usual` has the
     /// usual names of the column, most specific first.
     ///
@@ -35,8 +47,7 @@ impl IdFiles {
         usual: &[String],
         mut each: impl FnMut(&[u8]) -> std::result::Result<(), String>,
     ) -> Result<()> {
-        let is_text = |path: &&String| FileName::new(path).plain.to_lowercase().ends_with(".txt");
-        let (texts, tables): (Vec<_>, Vec<_>) = self.paths.iter().partition(is_text);
+        let (texts, tables): (Vec<_>, Vec<_>) = self.paths.iter().partition(|path| is_text(path));
         let lines = FileSpec {
             format: Some(Format::Tsv),
             delimiter: Some("\t".into()),

@@ -82,6 +82,13 @@ pub(super) async fn run(Args { selection, confirm }: Args, format: Format) -> an
         let saved = job.checkpointer().save_periodic();
         deleted.checkpoint =
             saved.context("the rows are deleted, but a restore would bring them back")?;
+        if deleted.checkpoint.is_none() {
+            print_status!(
+                "job {:?} has no checkpoint schedule and was not saved, so a run that resumes it \
+                 has the rows again; use `psctl table purge --checkpoints LOCATION`",
+                selection.job
+            );
+        }
         Ok(deleted)
     })?;
     output::properties(format, &deleted, |_| deleted.properties())

@@ -162,6 +162,13 @@ pub(super) async fn run(args: Args, format: Format) -> anyhow::Result<()> {
         let found = BTreeSet::from_iter(removed.into_iter().chain(kept.into_keys()));
         report.kept.extend(found.iter().map(|name| KeptCheckpoint::new(name, reason.clone())));
     }
+    if report.deleted.rows == 0 && report.removed.is_empty() && report.kept.is_empty() {
+        print_status!(
+            "none of the IDs is in table {} of the job or of its checkpoints; unless you have \
+             purged them before, check the table's name and their spelling",
+            selection.table
+        );
+    }
     print(&report, &location, confirm.dry_run, format)
 }
 

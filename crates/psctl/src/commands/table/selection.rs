@@ -69,6 +69,19 @@ impl Selection {
         keys.dedup();
         let missing = job.variables().missing_keys(&self.table, &keys)?;
         let rows = (keys.len() - missing.len()) as u64;
+        // The deletion would succeed, and leave the rows of all IDs in the file.
+        for id in self.ids.iter().filter(|id| IdFiles::is_list(id)) {
+            let rule = job.key_rule(&self.table, self.feature.as_deref())?;
+            let key = rule.key(id.as_bytes(), self.integers).map_err(Exit::Usage)?;
+            if key.is_none_or(|key| missing.contains(&key)) {
+                let problem = format!(
+                    "{id:?} is a file, and table {} has no such ID; pass it with --from. If it \
+                     is an ID, put it into a .txt file",
+                    self.table
+                );
+                return Err(Exit::Usage(problem).into());
+            }
+        }
         Ok((keys, rows))
     }
 }
