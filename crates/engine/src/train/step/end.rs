@@ -27,7 +27,7 @@ pub struct DeferredPush {
 
 impl Step {
     /// Finishes the step and pushes its gradients in the background, without copying them.
-    /// [`Steps::next`](super::Steps::next) reports a failed push.
+    /// [`Steps::next`](crate::Steps::next) reports a failed push.
     ///
     /// `loss` is the mean over the batch. It is only logged and checked, and may be `None`.
     ///
@@ -38,7 +38,7 @@ impl Step {
     ///
     /// # Errors
     /// Fails for a step of an evaluation. If the loss or a gradient is not finite, the loop's
-    /// [`OnNonFinite`] policy applies.
+    /// [`OnNonFinite`](crate::OnNonFinite) policy applies.
     pub fn push(
         self,
         loss: impl Into<Option<f64>>,
