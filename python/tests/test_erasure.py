@@ -226,6 +226,35 @@ def test_an_erasure_that_has_no_effect_says_so(tmp_path, monkeypatch):
 
 
 @pytest.mark.usefixtures("without_network")
+@pytest.mark.parametrize("interface", ["psctl", "python"])
+def test_a_deletion_from_a_restored_job_is_saved(tmp_path, interface):
+    def restore(*flags):
+        cluster.psctl("checkpoint", "restore", str(location), JOB, "--yes", *flags)
+
+    def delete(name, user):
+        if interface == "psctl":
+            return cluster.psctl("table", "delete", name, "user", user, "--yes")
+        with downpour.connect(cluster.address) as other:
+            assert other.open(name).table("user").delete([user]) == 1
+
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.job(location)
+        Visits(job).learn_and_save({"user": ["ada", "alan", "grace"]})
+        job.close()
+        restore("--replace")
+        delete(JOB, "ada")
+        # A copy under another name must not change what the original resumes from.
+        saved = names(location)
+        restore("--as", "copy")
+        delete("copy", "alan")
+        assert names(location) == saved
+        restore("--replace")
+        with downpour.connect(cluster.address) as other:
+            assert stored(other.open(JOB), "user") == keys_of(["alan", "grace"]).tolist()
+
+
+@pytest.mark.usefixtures("without_network")
 def test_purge_lists_the_checkpoint_of_a_state_dict(tmp_path):
     location = tmp_path / "checkpoints"
     with Cluster(tmp_path) as cluster:

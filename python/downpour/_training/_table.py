@@ -203,8 +203,9 @@ class Table:
         """Removes the rows of IDs from all replicas, and returns how many there were.
 
         The IDs are then unseen. No step that began earlier brings a row back, but new events can.
-        A job with periodic checkpoints is saved, unless this process is in the middle of a loader
-        or in a process group. Older checkpoints keep the rows (docs/guides/erasure.md).
+        A job that has periodic checkpoints or was restored is saved, unless this process is in the
+        middle of a loader or in a process group. Older checkpoints keep the rows
+        (docs/guides/erasure.md).
 
         Args:
             ids: IDs of any shape. They may repeat, and need not have rows.

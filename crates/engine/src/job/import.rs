@@ -96,8 +96,8 @@ impl Import {
         Ok(Self { job: job.clone(), table: handle, files: options.files, target, rows, columns })
     }
 
-    /// Takes a checkpoint if the job has periodic ones, because no worker may be running to take
-    /// the next. Returns the checkpoint's name.
+    /// Takes a checkpoint [where the job would resume](crate::Checkpointer::save_periodic), because
+    /// no worker may be running to take the next. Returns the checkpoint's name.
     ///
     /// # Errors
     /// Fails as [`Checkpointer::save`](crate::Checkpointer::save) does.

@@ -204,12 +204,29 @@ impl Checkpointer {
         Ok(periodic.map(|schedule| schedule.uri))
     }
 
-    /// Takes a checkpoint if the job has periodic ones, and returns its name.
+    /// Returns the location that the job was restored from, if that has made the job its writer.
+    fn restored_location(&self) -> crate::Result<Option<String>> {
+        let state = self.connection.session().state();
+        let Some(restore) = &state.view.requests.restore else { return Ok(None) };
+        let cluster = self.connection.cluster();
+        let checkpoints = cluster.coordinators().checkpoints(state.view.job);
+        let (checkpoints, _) = cluster.block_on(checkpoints)??;
+        let own = checkpoints.location(&restore.uri).filter(|own| own.writer_epoch != 0);
+        Ok(own.map(|own| own.uri.clone()))
+    }
+
+    /// Takes a checkpoint where the job's next run would resume, and returns its name. That is the
+    /// location of its periodic checkpoints, or else the one that it was restored from under its
+    /// own name. Returns `None` if it has neither.
     ///
     /// # Errors
     /// Fails as [`Checkpointer::save`] does.
     pub fn save_periodic(&self) -> crate::Result<Option<String>> {
-        let Some(uri) = self.periodic_location()? else { return Ok(None) };
+        let uri = match self.periodic_location()? {
+            None => self.restored_location()?,
+            periodic => periodic,
+        };
+        let Some(uri) = uri else { return Ok(None) };
         let cluster = self.connection.cluster();
         let job = self.connection.session().job();
         Ok(Some(cluster.block_on(save(
