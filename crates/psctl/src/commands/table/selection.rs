@@ -64,15 +64,20 @@ impl Selection {
     /// Returns the distinct keys, and the number of them that have a row.
     pub(super) fn find(&self, job: &Job) -> anyhow::Result<(Vec<u64>, u64)> {
         let mut keys = Vec::new();
-        self.for_each(job, |_, key| keys.push(key))?;
+        let lists = self.ids.iter().filter(|id| IdFiles::is_list(id));
+        let mut lists = Vec::from_iter(lists.map(|name| (name, None)));
+        self.for_each(job, |id, key| {
+            keys.push(key);
+            for (_, own) in lists.iter_mut().filter(|(name, _)| name.as_bytes() == id) {
+                *own = Some(key);
+            }
+        })?;
         keys.sort_unstable();
         keys.dedup();
         let missing = job.variables().missing_keys(&self.table, &keys)?;
         let rows = (keys.len() - missing.len()) as u64;
         // The deletion would succeed, and leave the rows of all IDs in the file.
-        for id in self.ids.iter().filter(|id| IdFiles::is_list(id)) {
-            let rule = job.key_rule(&self.table, self.feature.as_deref())?;
-            let key = rule.key(id.as_bytes(), self.integers).map_err(Exit::Usage)?;
+        for (id, key) in lists {
             if key.is_none_or(|key| missing.contains(&key)) {
                 let problem = format!(
                     "{id:?} is a file, and table {} has no such ID; pass it with --from. If it \
