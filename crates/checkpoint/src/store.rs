@@ -146,11 +146,6 @@ impl Store {
         &self.uri
     }
 
-    /// Returns false for a store in a [scratch directory](SCRATCH_PREFIX).
-    fn is_durable(&self) -> bool {
-        !self.uri.split('/').any(|name| name.starts_with(SCRATCH_PREFIX))
-    }
-
     /// Returns how many small requests to make at once. Buckets have a high latency, whereas each
     /// request to a directory takes a thread.
     pub(crate) fn concurrent_lookups(&self) -> usize {

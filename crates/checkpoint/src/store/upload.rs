@@ -1,9 +1,11 @@
 //! Writes an object of known size whose bytes arrive in any order.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use object_store::multipart::{MultipartStore, PartId};
 use object_store::{MultipartId, PutMode, PutOptions};
 use tokio::task::JoinSet;
 
-use super::{BUFFERED_FILE_BYTES_MAX, Backend, SINGLE_BYTES_MAX, Store, Stored};
+use super::{BUFFERED_FILE_BYTES_MAX, Backend, SCRATCH_PREFIX, SINGLE_BYTES_MAX, Store, Stored};
 use crate::checksum::Checksum;
 use crate::{Error, blocking};
 
@@ -75,8 +77,7 @@ impl Store {
             _ if self.exists(object).await? => return Err(Error::Exists(self.full_name(object))),
             Backend::Directory(files) => {
                 let path = files.path_to_filesystem(&path).map_err(failed)?;
-                let is_durable = self.is_durable();
-                let staged = self.on_disk(object, move || StagedFile::create(path, is_durable));
+                let staged = self.on_disk(object, move || StagedFile::create(path));
                 Target::File(Arc::new(staged.await?))
             }
             Backend::Bucket(bucket) => {
@@ -242,9 +243,8 @@ impl Upload {
                 if let Backend::Directory(files) = &store.backend {
                     let path = files.path_to_filesystem(&store.path(object).await?);
                     let path = path.map_err(failed)?;
-                    let is_durable = store.is_durable();
                     let write = move || {
-                        let staged = StagedFile::create(path, is_durable)?;
+                        let staged = StagedFile::create(path)?;
                         let written = staged.write(&[(0, content)], false);
                         written.and_then(|()| staged.publish()).inspect_err(|_| staged.remove())
                     };
@@ -297,7 +297,9 @@ struct StagedFile {
 }
 
 impl StagedFile {
-    fn create(path: PathBuf, is_durable: bool) -> io::Result<Self> {
+    fn create(path: PathBuf) -> io::Result<Self> {
+        let is_scratch = |name: &OsStr| name.as_bytes().starts_with(SCRATCH_PREFIX.as_bytes());
+        let is_durable = !path.iter().any(is_scratch);
         match is_durable {
             true => create_dir_durably(parent(&path))?,
             false => fs::create_dir_all(parent(&path))?,
@@ -463,7 +465,7 @@ async fn simulated_wait() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{Access, SCRATCH_PREFIX};
+    use crate::store::Access;
 
     #[test]
     fn large_file_respects_the_limit_on_parts() {
@@ -478,7 +480,8 @@ mod tests {
         for (name, is_durable) in [(SCRATCH_PREFIX, false), ("my.downpour-scratch-", true)] {
             let uri = format!("file://{}/{name}1/checkpoints", dir.path().display());
             let store = Store::open(&uri, Access::Write).unwrap();
-            assert_eq!(store.is_durable(), is_durable);
+            let staged = StagedFile::create(dir.path().join(format!("{name}1/file"))).unwrap();
+            assert_eq!(staged.is_durable, is_durable);
             for (object, bytes) in [("job/small", 3), ("job/large", 2 * BUFFERED_FILE_BYTES_MAX)] {
                 let content = Bytes::from(vec![7; bytes as usize]);
                 store.create_from(object, content.clone()).await.unwrap();
