@@ -184,7 +184,7 @@ async fn pull_part(
         let done = rows.pull_some(state, out)?;
         if done {
             pulled.rows = rows.finish(out);
-            pulled.state = state.pull_state(&part, remaining, out);
+            pulled.state = state.pull_state(&part, &rows.hints, remaining, out);
         }
         Ok(done)
     };
@@ -248,6 +248,8 @@ struct Rows<'a> {
     next: usize,
     /// The shape of the values of each entry of `wanted`.
     packs: Vec<PackShape>,
+    /// The likely row of each key so far.
+    hints: Vec<u32>,
 }
 
 struct PackShape {
@@ -273,7 +275,8 @@ impl<'a> Rows<'a> {
                 keys.chunks(KEYS_PER_LOCK).for_each(|keys| lists.push((table, keys, encoding)));
             }
         }
-        Rows { wanted, version, lists, next: 0, packs: Vec::with_capacity(wanted.len()) }
+        let packs = Vec::with_capacity(wanted.len());
+        Rows { wanted, version, lists, next: 0, packs, hints: Vec::new() }
     }
 
     /// Checks the tables, and reserves space for all rows in `out`, which must be empty.
@@ -315,7 +318,12 @@ impl<'a> Rows<'a> {
             budget -= keys.len();
             self.next += 1;
         }
-        state.pull_rows(&self.lists[first..self.next], self.version, out)?;
+        let hints = state.pull_rows(&self.lists[first..self.next], self.version, out)?;
+        if first == 0 {
+            self.hints = hints;
+        } else {
+            self.hints.extend(hints);
+        }
         Ok(self.next == self.lists.len())
     }
 

@@ -540,7 +540,8 @@ impl ShardState {
         self.dedup_table.restore(session, session_state)
     }
 
-    /// Appends to `out` the weights for the given keys of each table.
+    /// Appends to `out` the weights for the given keys of each table. Returns a hint at the row of
+    /// each key.
     ///
     /// # Errors
     /// Fails if a variable is undefined or not a table, or if a key belongs to another shard. The
@@ -550,7 +551,7 @@ impl ShardState {
         wanted: &[(VariableId, Keys<'_>, Encoding)],
         version: Version,
         out: &mut BytesMut,
-    ) -> Result<(), PullError> {
+    ) -> Result<Vec<u32>, PullError> {
         for &(id, keys, _) in wanted {
             self.averaging.prefetch(id, keys, version);
         }
@@ -560,7 +561,7 @@ impl ShardState {
         for &table in wanted {
             self.pull_table(table, version, &mut floats, &mut hints, out)?;
         }
-        Ok(())
+        Ok(hints.rows)
     }
 
     /// `floats` is a buffer for rows that are compressed.

@@ -161,6 +161,12 @@ impl Table {
         self.index.find(hash(key, self.settings.salt), |row| headers.key(row) == key)
     }
 
+    /// Like [`Table::words`], if `hint` is the hot row of `key`.
+    #[inline]
+    pub(crate) fn hinted_words(&self, key: u64, hint: u32) -> Option<&[f32]> {
+        self.arena.floats_if(hint, key)
+    }
+
     /// Appends the optimizer slots of a row from [`Table::words`], or those of a new row.
     pub(crate) fn put_slots(&self, words: Option<&[f32]>, out: &mut BytesMut) {
         if let Some(words) = words.filter(|_| !self.settings.layout.is_packed()) {

@@ -1,6 +1,8 @@
 //! Reads the optimizer state that a worker needs to replay its own pushes
 //! (docs/internals/protocol.md 2.16).
 
+use std::borrow::Cow;
+
 use bytes::BytesMut;
 use downpour_core::id::{SessionId, VariableId};
 use downpour_core::model::tensor_bytes::FLOAT_BYTES;
@@ -23,9 +25,11 @@ impl ShardState {
 
     /// Returns the optimizer state that `part` asks for, or `None` if the request does not match
     /// the part or the result would exceed `bytes_max`. The floats are split off the empty `out`.
+    /// `hints` are from [`ShardState::pull_rows`], and may be missing or wrong.
     pub(crate) fn pull_state(
         &self,
         part: &v1::PullPart,
+        mut hints: &[u32],
         bytes_max: usize,
         out: &mut BytesMut,
     ) -> Option<v1::PulledState> {
@@ -39,12 +43,15 @@ impl ShardState {
             let variable = self.variable(id)?;
             let Parameters::Table(table) = &variable.parameters else { return None };
             steps.push(variable.steps);
-            let keys = keys.iter().zip(marks.split_off(..keys.len())?);
-            for (key, _) in keys.filter(|(_, mark)| **mark != 0).take(ROWS_MAX + 1 - rows.len()) {
-                let words = table.words(key);
+            let hints = hints.split_off(..keys.len()).unwrap_or_default();
+            let keys = keys.iter().enumerate().zip(marks.split_off(..keys.len())?);
+            let marked = keys.filter(|(_, mark)| **mark != 0).take(ROWS_MAX + 1 - rows.len());
+            for ((at, key), _) in marked {
+                let hinted = hints.get(at).and_then(|&hint| table.hinted_words(key, hint));
+                let words = hinted.map(Cow::Borrowed).or_else(|| table.words(key));
                 // Fetching all rows before the first is copied overlaps their cache misses.
-                if let Some(words) = &words {
-                    Prefetcher::best().range(words.as_ptr(), words.len());
+                if let Some(slots) = words.as_ref().and_then(|words| words.get(table.dim()..)) {
+                    Prefetcher::best().range(slots.as_ptr(), slots.len());
                 }
                 rows.push((table, words));
                 floats += table.width() - table.dim();

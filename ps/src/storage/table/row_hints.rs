@@ -4,7 +4,8 @@
 //! stall on memory five times: for its page list, two buckets, its slab list and the rows. So the
 //! indexes of all tables are searched together, and each use of a row prefetches one later row.
 //! Prefetching rows in bursts is a third slower, because a CPU drops the requests that do not fit
-//! into its queue.
+//! into its queue. But a prefetch that misses the TLB holds up the loop until its page walk ends.
+//! So an earlier burst touches the first line of each row, and those walks overlap.
 //!
 //! Callers check each row's key, so hints affect only performance.
 
@@ -17,15 +18,19 @@ use super::initial_rows::InitialRows;
 use super::{Table, hash};
 use crate::storage::cold::is_cold;
 use crate::storage::index::{self, BATCH, NONE};
+use crate::storage::pool::LINE_WORDS;
 use crate::storage::pull_cache::PullCache;
 
 /// The number of rows that are prefetched beyond the one in use.
 const ROWS_AHEAD: usize = 16;
+/// The number of rows whose pages are touched in one burst.
+const TOUCHED_ROWS: usize = 64;
 
 /// Row hints for lists of keys that are used in turn. The default value has no hints.
 #[derive(Debug, Default)]
 pub(crate) struct RowHints {
-    rows: Vec<u32>,
+    /// One for each key. It is [`NONE`] if the key appears to have no row.
+    pub(crate) rows: Vec<u32>,
     /// The memory of each hinted row. It is only prefetched, so it need not stay valid.
     extents: Vec<*const [u32]>,
     taken: usize,
@@ -68,7 +73,9 @@ impl RowHints {
         for batch in packs.flat_map(|pack| pack.chunks(BATCH)) {
             let rows = rest.split_off_mut(..batch.len()).expect("each key has a hint");
             let fingerprint = fingerprint(batch);
-            if access == Access::Pull || !cache.take(fingerprint, rows) {
+            if access == Access::Push && cache.take(fingerprint, rows) {
+                lookup_missing(batch, rows);
+            } else {
                 lookup_hints(batch.iter().copied(), rows);
             }
             if access == Access::Pull {
@@ -89,8 +96,21 @@ impl RowHints {
             Access::Pull => InitialRows::for_pull(new),
             Access::Push => InitialRows::for_push(new),
         };
-        extents.iter().take(ROWS_AHEAD).for_each(prefetch);
-        RowHints { rows, extents, taken: 0, initial }
+        let hints = RowHints { rows, extents, taken: 0, initial };
+        hints.touch(0);
+        hints.extents.iter().take(ROWS_AHEAD).for_each(prefetch);
+        hints
+    }
+
+    /// Prefetches the first line of [`TOUCHED_ROWS`] rows.
+    #[inline(never)]
+    fn touch(&self, first: usize) {
+        let prefetcher = Prefetcher::best();
+        for extent in self.extents.iter().skip(first).take(TOUCHED_ROWS) {
+            if !extent.is_empty() {
+                prefetcher.line(extent.cast::<u32>());
+            }
+        }
     }
 
     /// Returns the hint for the next key.
@@ -98,6 +118,9 @@ impl RowHints {
     pub(super) fn take(&mut self) -> u32 {
         let at = self.taken;
         self.taken += 1;
+        if at.is_multiple_of(TOUCHED_ROWS) {
+            self.touch(at + TOUCHED_ROWS);
+        }
         if let Some(later) = self.extents.get(at + ROWS_AHEAD) {
             prefetch(later);
         }
@@ -115,13 +138,11 @@ impl Table {
     /// Returns the memory that an access to `key` needs, if its row is `hint`.
     #[inline(always)]
     fn extent(&self, key: u64, hint: u32, access: Access) -> *const [u32] {
-        if hint == NONE || is_cold(hint) {
+        if is_cold(hint) {
             self.prefetch_search(key, hint);
-            if access == Access::Pull {
-                return &[];
-            }
         }
         match access {
+            Access::Pull if hint == NONE || is_cold(hint) => &[],
             Access::Pull => self.arena.extent(hint, self.settings.dim),
             Access::Push => self.arena.extent(hint, self.arena.width()),
         }
@@ -137,15 +158,38 @@ impl Table {
     }
 }
 
+/// Rows start anywhere in a line, so the number of their lines cannot be predicted. This asks for
+/// the last one twice instead.
 #[inline(always)]
 pub(super) fn prefetch(extent: &*const [u32]) {
-    Prefetcher::best().range(extent.cast::<u32>(), extent.len());
+    let Some(last) = extent.len().checked_sub(1) else { return };
+    let prefetcher = Prefetcher::best();
+    let mut word = extent.cast::<u32>();
+    let last = word.wrapping_add(last);
+    while word < last {
+        prefetcher.line(word);
+        word = word.wrapping_add(LINE_WORDS);
+    }
+    prefetcher.line(last);
 }
 
 /// Hashes the size and three keys of a batch that is not empty, which few other batches share.
 fn fingerprint(batch: &[Wanted<'_>]) -> u64 {
     let keys = [0, batch.len() / 2, batch.len() - 1].map(|at| batch[at].1);
     keys.into_iter().fold(batch.len() as u64, |sum, key| mix64(sum ^ key))
+}
+
+/// Looks again for the keys that had no row at their pull. Creating a row searches all buckets that
+/// could have it, which this fetches together.
+fn lookup_missing(batch: &[Wanted<'_>], rows: &mut [u32]) {
+    let count = rows.iter().filter(|&&row| row == NONE).count();
+    if count > 0 {
+        let mut found = [NONE; BATCH];
+        let missing = batch.iter().zip(&*rows).filter(|&(_, &row)| row == NONE);
+        lookup_hints(missing.map(|(&wanted, _)| wanted), &mut found[..count]);
+        let missing = rows.iter_mut().filter(|row| **row == NONE);
+        missing.zip(found).for_each(|(row, found)| *row = found);
+    }
 }
 
 /// Writes a row hint (an unverified row number) for each table and key to `rows`. Accepts at most
