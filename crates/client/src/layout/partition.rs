@@ -5,6 +5,7 @@ use std::ops::Range;
 use downpour_core::id::ShardId;
 use downpour_core::model::tensor_bytes::strictly_ascending;
 use downpour_core::routing::{all_on, shard_of, shards_of};
+use downpour_core::simd::prefetch::Prefetcher;
 use downpour_proto::tensor::RowSelection;
 
 use crate::Error;
@@ -273,6 +274,18 @@ impl Partition {
             Some(order) => RowSelection::At(&order[range]),
             None => RowSelection::Range(range),
         }
+    }
+}
+
+/// Prefetches the start of a range of rows that have `dim` elements each. A pack has a short range
+/// of each table, whose copies would otherwise wait for memory in turn.
+#[inline]
+pub(crate) fn prefetch_start<T>(matrix: &[T], dim: usize, selection: &RowSelection<'_>) {
+    /// The CPU follows a longer range by itself.
+    const BYTES_MAX: usize = 512;
+    if let RowSelection::Range(rows) = selection {
+        let count = (rows.len() * dim).min(BYTES_MAX / size_of::<T>());
+        Prefetcher::best().range(matrix.as_ptr().wrapping_add(rows.start * dim), count);
     }
 }
 

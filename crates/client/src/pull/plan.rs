@@ -18,7 +18,7 @@ use super::state::{OptimizerState, StatePiece};
 use crate::Error;
 use crate::control::state::Route;
 use crate::layout::dense::DenseCache;
-use crate::layout::partition::{ArrangedKeys, Partition};
+use crate::layout::partition::{ArrangedKeys, Partition, prefetch_start};
 use crate::push::encode::{TableLayout, check_floats, table};
 use crate::transport::servers::Lanes;
 
@@ -148,22 +148,21 @@ struct Table {
 }
 
 impl Pack {
-    /// Iterates over the tables that have any of the pack's `keys` on `shard`, each with the
-    /// positions of those in the caller's list.
-    #[inline]
-    fn lists(
-        &self,
-        shard: ShardId,
-        keys: Range<usize>,
-    ) -> impl Iterator<Item = (&Table, RowSelection<'_>)> {
+    /// Returns the tables that have any of the pack's `keys` on `shard`, each with the positions of
+    /// those in the caller's list.
+    fn lists(&self, shard: ShardId, keys: Range<usize>) -> Vec<(&Table, RowSelection<'_>)> {
+        let mut lists = Vec::with_capacity(self.tables.len().min(keys.len()));
         let mut end = 0;
-        self.tables.iter().filter_map(move |table| {
+        for table in &self.tables {
             let positions = table.partition.on(shard);
             let start = end;
             end += positions.len();
             let own = keys.start.max(start)..keys.end.min(end);
-            (!own.is_empty()).then(|| (table, positions.part(own.start - start..own.end - start)))
-        })
+            if !own.is_empty() {
+                lists.push((table, positions.part(own.start - start..own.end - start)));
+            }
+        }
+        lists
     }
 
     fn request_bytes(&self, keys: &Range<usize>) -> usize {
@@ -181,7 +180,11 @@ impl Pack {
         let mut wire = v1::PullRows { compressed, ..Default::default() };
         out.reserve(self.request_bytes(&keys));
         let mut key_bytes = out.split_off(self.tables.len().min(keys.len()) * TABLE_BYTES);
-        for (table, positions) in self.lists(shard, keys) {
+        let lists = self.lists(shard, keys);
+        for (table, positions) in &lists {
+            prefetch_start(tables[table.index].keys, 1, positions);
+        }
+        for (table, positions) in lists {
             match key_bytes.len() / KEY_BYTES {
                 0 => wire.variable = table.variable.0,
                 start => put_table(out, table.variable, start),
@@ -418,8 +421,12 @@ impl Plan {
             return Err("the number of packs or dense variables does not match the request".into());
         }
         for ((pack, keys), bytes) in packs.zip(&pulled.rows) {
+            let lists = pack.lists(part.shard, keys);
             let mut read = 0;
-            for (table, positions) in pack.lists(part.shard, keys) {
+            for (table, positions) in &lists {
+                prefetch_start(tables[table.index].values, pack.dim, positions);
+            }
+            for (table, positions) in lists {
                 let values = &mut *tables[table.index].values;
                 let rest = &bytes[read..];
                 read += get_rows("rows", rest, pack.encoding, pack.dim, &positions, values)

@@ -14,7 +14,7 @@ use downpour_proto::pack::{TABLE_BYTES, put_table};
 use downpour_proto::tensor::{KEY_BYTES, RowSelection, put_keys_at, put_rows};
 use downpour_proto::v1;
 
-use crate::layout::partition::Partition;
+use crate::layout::partition::{Partition, prefetch_start};
 use crate::push::RowGradients;
 
 /// What the tables of a pack have in common.
@@ -107,6 +107,12 @@ impl<'a> Pack<'a> {
         let mut lists = Vec::with_capacity(self.tables.len());
         lists.extend(self.lists(shard));
         let ((first, first_positions), more) = lists.split_first()?;
+        for (table, positions) in &lists {
+            prefetch_start(table.rows.keys, 1, positions);
+            if table.shared(positions, encoding.row_bytes(dim)).is_none() {
+                prefetch_start(&table.rows.gradients, dim, positions);
+            }
+        }
         let mut start = first_positions.len();
         for (table, positions) in more {
             put_table(out, table.rows.variable, start);
