@@ -27,14 +27,18 @@ enum Map {
     Sum(Gather),
 }
 
-/// Returns the positions in row-major order.
-fn flattened(positions: &PyReadonlyArray2<'_, i32>) -> Vec<u32> {
+/// Returns the positions in row-major order. They must be below `rows`.
+fn flattened(positions: &PyReadonlyArray2<'_, i32>, rows: usize) -> PyResult<Vec<u32>> {
     let (samples, features) = positions.as_array().dim();
     let Ok(columns) = positions.as_slice().map(bytemuck::cast_slice::<i32, u32>) else {
-        return positions.as_array().iter().map(|position| position.cast_unsigned()).collect();
+        let flat = Vec::from_iter(positions.as_array().iter().map(|at| at.cast_unsigned()));
+        return require(are_within(&flat, rows)).map(|()| flat);
     };
+    // Another thread has written them. This pass is sequential, so it fetches them much faster than
+    // the transposition would.
+    require(are_within(columns, rows))?;
     if positions.is_c_contiguous() || columns.is_empty() {
-        return columns.to_vec();
+        return Ok(columns.to_vec());
     }
     let mut flat = vec![0; columns.len()];
     for (block, rows) in flat.chunks_mut(TRANSPOSED_SAMPLES * features).enumerate() {
@@ -45,7 +49,7 @@ fn flattened(positions: &PyReadonlyArray2<'_, i32>) -> Vec<u32> {
             }
         }
     }
-    flat
+    Ok(flat)
 }
 
 fn require(is_valid: bool) -> PyResult<()> {
@@ -72,8 +76,7 @@ impl Pooling {
         weights: Option<FloatsIn<'_>>,
     ) -> PyResult<Self> {
         let (rows, dim) = shape;
-        let positions = flattened(&positions);
-        require(are_within(&positions, rows))?;
+        let positions = flattened(&positions, rows)?;
         if starts.is_none() && weights.is_none() {
             return Ok(Self { map: Map::Selection(positions), rows, dim });
         }
