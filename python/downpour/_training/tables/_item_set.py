@@ -137,7 +137,8 @@ class SharedItems:
         if not any(len(seen.counts.keys) for seen in self._pending):
             return []
         snapshot = self._current()
-        keys, chosen, occurred = Counts.summed([seen.counts for seen in self._pending])
+        parts = [seen.counts for seen in self._pending]
+        keys, chosen, occurred = parts[0] if len(parts) == 1 else Counts.summed(parts)
         rows = np.stack([np.full_like(chosen, snapshot.period), chosen, occurred], 1)
         updates = [(self._counts_table, keys, rows.ravel())]
         self._steps_since_read += 1
@@ -270,8 +271,9 @@ class SharedItems:
         if not items:
             nothing = Inputs({self.side.id: Lists.single(np.array([_native.PADDING]))}, {})
             return nothing, 0.0
-        rows = np.arange(items)
-        if items > count:
+        if items <= count:
+            rows = np.arange(items)
+        else:
             # Workers thus draw differently, and a repeated run draws the same.
             seed = 0 if self._latest is None else int(self._latest.counts.keys.sum()) % 2**64
             random = np.random.default_rng([self._epoch, self._steps_since_read, seed])
