@@ -49,11 +49,10 @@ class Store(Protocol):
     def merge_dense(self, name: str, change: Floats) -> None: ...
 
 
-@dataclass
+@dataclass(frozen=True)
 class Reading:
     """What the end of a step needs of the dense tensors, on the host."""
 
-    gradients: dict[Variable, Floats]
     #: The values of the averaged buffers.
     values: dict[Variable, Floats]
     #: What the program gave the statistics on a device before the step, or else NaN.
@@ -61,10 +60,20 @@ class Reading:
     #: The results of `MergedBuffer.change`, and those of `is_reset` for the maxima.
     changes: dict[MergedBuffer, Floats]
     is_lowered: dict[MergedBuffer, Floats]
-    #: For each accelerator, whether the program has changed one of the servers' weights.
-    has_writes: dict[torch.device, Floats] = field(default_factory=dict)
     #: The results of `ExactBuffer.encode_if_new` for the `Mirror.counts_on_devices`.
     counts: dict[ExactBuffer, Floats] = field(default_factory=dict)
+    gradients: dict[Variable, Floats] = field(default_factory=dict)
+    #: For each accelerator, whether the program has changed one of the servers' weights.
+    has_writes: dict[torch.device, Floats] = field(default_factory=dict)
+
+
+#: The first four fields of a `Reading`.
+_BufferReading = tuple[
+    dict[Variable, Floats],
+    dict[Variable, Floats],
+    dict[MergedBuffer, Floats],
+    dict[MergedBuffer, Floats],
+]
 
 
 class Mirror:
@@ -284,8 +293,10 @@ class Mirror:
             if buffer.is_variance:
                 tensor.clamp_(min=0)
         # Views of one tensor share a counter, so it is read after all writes.
-        for variable in (*self.owned_weights, *self.buffers, *self.merged_buffers):
-            variable.mark_as_shared()
+        for weight in self.owned_weights:
+            weight.note_version()
+        for buffer in self.buffers:
+            buffer.mark_as_shared()
         tensors = list(served.values())
         self._served_versions = list(map(_torch_private.version, tensors))
         self._watch(tensors)
@@ -407,16 +418,12 @@ class Mirror:
         """Returns a reading that is complete once `transfer` has been received."""
         gradients = {key: own.grad for key, own in served.items() if own.grad is not None}
         counts = self.counts_on_devices() if with_counts else []
-        if counts or self.has_buffers:
-            reading = self._read_buffers(transfer)
-            reading.counts = transfer.add({buffer: buffer.encode_if_new() for buffer in counts})
-        else:
-            reading = Reading({}, {}, {}, {}, {})
-        reading.gradients = transfer.add(gradients)
-        # The CUDA stub of the benchmarks expects flags at the end of a download.
-        if self._detector is not None:
-            reading.has_writes = transfer.add(self._detector.findings())
-        return reading
+        return Reading(
+            *(self._read_buffers(transfer) if self.has_buffers else ({}, {}, {}, {})),
+            transfer.add({buffer: buffer.encode_if_new() for buffer in counts}) if counts else {},
+            transfer.add(gradients),
+            {} if self._detector is None else transfer.add(self._detector.findings()),
+        )
 
     def counts_on_devices(self) -> list[ExactBuffer]:
         """Returns the batch counts that travel with a step, since reading them would wait."""
@@ -431,12 +438,11 @@ class Mirror:
             if self._store is not None and np.isfinite(parts).all():
                 self._store.write_dense(buffer.name, parts)
 
-    def _read_buffers(self, transfer: Download) -> Reading:
+    def _read_buffers(self, transfer: Download) -> _BufferReading:
         values = {variable: variable.tensor for variable in self.buffers}
         unsettled = (buffer for buffer in self.merged_buffers if not buffer.is_settled)
         changed = [buffer for buffer in unsettled if buffer.may_have_changes()]
-        return Reading(
-            {},
+        return (
             transfer.add(values),
             transfer.add(self._deferred),
             transfer.add({buffer: buffer.change() for buffer in changed}),
@@ -514,7 +520,7 @@ class Mirror:
     def buffer_updates(self) -> list[tuple[int, Floats]]:
         """Like `updates`, for a step whose gradients are dropped."""
         transfer = Download()
-        reading = self._read_buffers(transfer)
+        reading = Reading(*self._read_buffers(transfer))
         transfer.receive()
         updates = self.updates(reading)
         # The program may compute its batch again, without loading the result of the round.

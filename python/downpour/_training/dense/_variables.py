@@ -93,15 +93,18 @@ class Variable:
         return expected is not None and not np.array_equal(expected, current)
 
     def is_written(self) -> bool:
-        """Returns whether the tensor was written since `mark_as_shared`, other than by `data`."""
+        """Returns whether the tensor was written since `note_version`, other than by `data`."""
         return _torch_private.version(self.tensor) != self.version
 
-    def mark_as_shared(self) -> None:
-        """Notes that the job has all changes of the tensor so far."""
+    def note_version(self) -> Tensor:
+        """Makes the tensor count as neither written nor touched, and returns it."""
         self._versioned = self.tensor
         self.version = _torch_private.version(self._versioned)
-        if self.momentum:
-            self._snapshot = self._versioned.detach().clone()
+        return self._versioned
+
+    def mark_as_shared(self) -> None:
+        """Notes that the job has all changes of a statistic so far."""
+        self._snapshot = self.note_version().detach().clone()
 
     def is_touched(self) -> bool:
         """Returns whether a buffer was replaced or written, other than through `data`."""
@@ -380,7 +383,7 @@ class MergedBuffer(Variable):
         self._shared = self.tensor.detach().clone()
         self.written = None
         if self.is_set_once:
-            super().mark_as_shared()
+            self.note_version()
 
     def write(self, values: Floats, upload: Upload) -> None:
         if self.written is None or not np.array_equal(self.written, values):
@@ -404,10 +407,7 @@ class MergedBuffer(Variable):
         elif not torch.equal(tensor, merged):
             setattr(self.module, self.attribute, merged)
         if is_settled:
-            super().mark_as_shared()
-
-    def mark_as_shared(self) -> None:
-        """Does nothing, because changes last until `forget_changes`."""
+            self.note_version()
 
 
 def _differs(first: Tensor, second: Tensor) -> Tensor:
