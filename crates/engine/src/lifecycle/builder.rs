@@ -270,7 +270,17 @@ impl JobBuilder {
         let nodes = coordinators.cluster().await?.nodes;
         let open =
             nodes.iter().filter(|node| node.alive && node.admission() == v1::Admission::Open);
-        Ok((open.count() as u32).clamp(1, REPLICAS_DEFAULT))
+        Ok(Self::replicas_on(open.count() as u32))
+    }
+
+    /// Returns the default number of replicas for a new job on this many servers.
+    ///
+    /// ```
+    /// assert_eq!([1, 2, 8].map(downpour_engine::JobBuilder::replicas_on), [1, 2, 2]);
+    /// ```
+    #[must_use]
+    pub fn replicas_on(servers: u32) -> u32 {
+        servers.clamp(1, REPLICAS_DEFAULT)
     }
 
     /// Builds the job spec. Options that were not set come from the existing job, or else from the

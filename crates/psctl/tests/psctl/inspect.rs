@@ -61,6 +61,19 @@ fn inspect_reports_samples_and_keeps_existing_files() {
 }
 
 #[test]
+fn estimate_has_the_default_replicas_of_a_job() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("ids.csv"), "id\n1\n2\n").unwrap();
+    fs::write(dir.path().join("ids.toml"), "dim = 4\n[[key]]\ncolumn = 'id'\n").unwrap();
+    for (flags, replicas) in
+        [("--servers 1", 1), ("--servers 4", 2), ("--servers 4 --replicas 1", 1)]
+    {
+        let line = format!("ids.csv --schema ids.toml {flags} --estimate-only -o json");
+        assert_eq!(json(&inspect(dir.path(), &line))["estimate"]["replicas"], replicas, "{flags}");
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn memory_estimate_holds_for_20_million_keys() {
     let dir = tempfile::tempdir().unwrap();

@@ -189,7 +189,7 @@ fn inspect(args: &Args, format: Format) -> anyhow::Result<()> {
         }
         report.estimate = Some(estimate);
         let variables = args.job.variables(&schema, args.network.dense_weights)?;
-        report.network = args.network.estimate(files, &schema, &variables, args.job.replicas)?;
+        report.network = args.network.estimate(files, &schema, &variables, args.job.replicas())?;
         if let (Some(network), Format::Table) = (&report.network, format) {
             output::line(&format!("\n{}", network.text()))?;
         }

@@ -14,6 +14,7 @@ use downpour_core::model::spec::{
 };
 use downpour_core::routing::shard_of;
 use downpour_data::profile::Distinct;
+use downpour_engine::JobBuilder;
 use downpour_features::Schema;
 use serde::Serialize;
 
@@ -68,9 +69,9 @@ pub(super) struct Options {
     /// Number of shards
     #[arg(long, default_value_t = 64, value_parser = value_parser!(u32).range(1..=SHARDS_MAX.into()))]
     shards: u32,
-    /// Number of replicas per shard
-    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=REPLICAS_MAX.into()))]
-    pub(super) replicas: u32,
+    /// Number of replicas per shard [default: that of a job, which is 2 on several servers]
+    #[arg(long, value_parser = value_parser!(u32).range(1..=REPLICAS_MAX.into()))]
+    replicas: Option<u32>,
     /// Number of parameter servers [default: one per replica]
     #[arg(long)]
     servers: Option<u32>,
@@ -122,12 +123,16 @@ struct Table {
 }
 
 impl Options {
+    pub(super) fn replicas(&self) -> u32 {
+        self.replicas.unwrap_or_else(|| JobBuilder::replicas_on(self.servers.unwrap_or(1)))
+    }
+
     pub(super) fn servers(&self) -> Result<u32, Exit> {
-        match self.servers.unwrap_or(self.replicas) {
-            servers if servers >= self.replicas => Ok(servers),
+        let replicas = self.replicas();
+        match self.servers.unwrap_or(replicas) {
+            servers if servers >= replicas => Ok(servers),
             _ => Err(Exit::Usage(format!(
-                "each replica needs its own server; pass --servers {} or more",
-                self.replicas
+                "each replica needs its own server; pass --servers {replicas} or more"
             ))),
         }
     }
@@ -176,7 +181,8 @@ impl Options {
         });
         let bytes = tables.iter().map(|table| table.bytes).chain(dense_bytes).sum::<u64>();
         let servers = self.servers()?;
-        let hosted = (self.shards * self.replicas).div_ceil(servers);
+        let replicas = self.replicas();
+        let hosted = (self.shards * replicas).div_ceil(servers);
         let rows = tables.iter().map(|table| table.rows).sum();
         let fixed_bytes = dense_bytes.unwrap_or(0);
         let size = ReplicaSize { bytes, rows, row_bytes: bytes - fixed_bytes, fixed_bytes };
@@ -187,8 +193,8 @@ impl Options {
             dense_bytes,
             bytes,
             shards: self.shards,
-            replicas: self.replicas,
-            all_replicas_bytes: bytes * u64::from(self.replicas),
+            replicas,
+            all_replicas_bytes: bytes * u64::from(replicas),
             servers,
             server_bytes: resident_bytes(bytes / u64::from(self.shards) * u64::from(hosted)),
             with_disk: WithDisk {
