@@ -255,6 +255,21 @@ def test_a_deletion_from_a_restored_job_is_saved(tmp_path, interface):
 
 
 @pytest.mark.usefixtures("without_network")
+def test_a_deletion_warns_if_a_restore_would_undo_it(tmp_path, caplog):
+    location = tmp_path / "checkpoints"
+    with Cluster(tmp_path) as cluster:
+        job = cluster.connection.job(JOB)
+        Visits(job).learn({"user": ["ada", "alan"]})
+        assert job.table("user").delete(["alan"]) == 1
+        assert "was not saved" not in caplog.text
+        job.restore(job.save(location), location)
+        saved = names(location)
+        assert job.table("user").delete(["ada"]) == 1
+        assert "was not saved" in caplog.text
+        assert names(location) == saved
+
+
+@pytest.mark.usefixtures("without_network")
 def test_purge_lists_the_checkpoint_of_a_state_dict(tmp_path):
     location = tmp_path / "checkpoints"
     with Cluster(tmp_path) as cluster:

@@ -203,8 +203,8 @@ class Table:
         """Removes the rows of IDs from all replicas, and returns how many there were.
 
         The IDs are then unseen. No step that began earlier brings a row back, but new events can.
-        A job that has periodic checkpoints or was restored is saved, unless this process is in the
-        middle of a loader or in a process group. Older checkpoints keep the rows
+        A job that has periodic checkpoints or that `psctl` has restored is saved, unless this
+        process is in the middle of a loader or in a process group. Older checkpoints keep the rows
         (docs/guides/erasure.md).
 
         Args:

@@ -205,19 +205,31 @@ impl Checkpointer {
     }
 
     /// Returns the location that the job was restored from, if that has made the job its writer.
+    /// Otherwise it warns if the job was restored, because that checkpoint can be restored again.
     fn restored_location(&self) -> crate::Result<Option<String>> {
         let state = self.connection.session().state();
         let Some(restore) = &state.view.requests.restore else { return Ok(None) };
         let cluster = self.connection.cluster();
         let checkpoints = cluster.coordinators().checkpoints(state.view.job);
         let (checkpoints, _) = cluster.block_on(checkpoints)??;
-        let own = checkpoints.location(&restore.uri).filter(|own| own.writer_epoch != 0);
-        Ok(own.map(|own| own.uri.clone()))
+        let is_writer = checkpoints.location(&restore.uri).is_some_and(|own| own.writer_epoch != 0);
+        // That is the default location of the best model, from which no run resumes.
+        let is_scheduled = checkpoints.schedule.is_some_and(|own| own.uri == restore.uri);
+        if is_writer && !is_scheduled {
+            return Ok(Some(restore.uri.clone()));
+        }
+        tracing::warn!(
+            "job {:?} has no checkpoint schedule and was not saved, so a run that resumes it lacks \
+             the latest changes; save it, or set {}",
+            self.connection.job_name(),
+            Setting::Checkpoints
+        );
+        Ok(None)
     }
 
     /// Takes a checkpoint where the job's next run would resume, and returns its name. That is the
-    /// location of its periodic checkpoints, or else the one that it was restored from under its
-    /// own name. Returns `None` if it has neither.
+    /// location of its periodic checkpoints, or else the one from which `psctl` has restored it
+    /// under its own name. Returns `None` if it has neither.
     ///
     /// # Errors
     /// Fails as [`Checkpointer::save`] does.

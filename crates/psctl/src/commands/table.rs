@@ -167,8 +167,12 @@ fn import(args: ImportArgs, format: Format) -> anyhow::Result<Imported> {
         bar.clear();
         imported?;
         let saved = import.save().context("the rows are imported, but not yet in a checkpoint")?;
-        if let Some(checkpoint) = saved {
-            print_status!("saved checkpoint {checkpoint}");
+        match saved {
+            Some(checkpoint) => print_status!("saved checkpoint {checkpoint}"),
+            None => print_status!(
+                "job {name:?} has no checkpoint schedule and was not saved; to keep the rows for a \
+                 run that resumes it, use `psctl checkpoint create`"
+            ),
         }
     }
     let frozen = job.optimizers().optimizer(&table)?.frozen;

@@ -16,8 +16,8 @@ Examples:
   psctl table delete ctr user --from requests.csv --integers ids --dry-run
 
 The rows leave all replicas, also during training, and the IDs are then unseen. New events can \
-bring them back. A job that has periodic checkpoints or was restored is saved, so that its model \
-servers and its next run lack the rows. Older checkpoints keep them until `psctl table purge`.
+bring them back. A job that has periodic checkpoints or that psctl has restored is saved, so that \
+its model servers and its next run lack the rows. Older checkpoints keep them until `psctl table purge`.
 
 Exit status: 0 success, even if no row was found, 1 failure, 2 usage error.")]
 pub(crate) struct Args {
