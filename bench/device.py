@@ -40,7 +40,6 @@ import time
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
-from unittest import mock
 
 import common
 import numpy as np
@@ -101,10 +100,6 @@ class StubClock:
         self.products = 0
         self.marks = []
         stub.skip_values()
-        # Without values, every step would seem to change the quantiles of the numbers, and every
-        # second one would wait for its own gradients.
-        # A `Mock` would keep its arguments, and with them each step's pinned buffer.
-        mock.patch("downpour._training.dense._mirror.has_changes", lambda _: False).start()
         stub.state.launch_ns = LAUNCH_NS
 
     def end_step(self, is_warm_up):
