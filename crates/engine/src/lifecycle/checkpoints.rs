@@ -127,12 +127,15 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Returns the job's checkpoint schedule, if it has one.
-    pub(super) fn schedule(&self) -> crate::Result<Option<v1::CheckpointSchedule>> {
+    fn status(&self) -> crate::Result<v1::JobCheckpoints> {
         let checkpoints =
             self.connection.cluster().coordinators().checkpoints(self.connection.session().job());
-        let schedule = self.connection.cluster().block_on(checkpoints)??.0.schedule;
-        Ok(schedule.filter(|schedule| !schedule.uri.is_empty()))
+        Ok(self.connection.cluster().block_on(checkpoints)??.0)
+    }
+
+    /// Returns the job's checkpoint schedule, if it has one.
+    pub(super) fn schedule(&self) -> crate::Result<Option<v1::CheckpointSchedule>> {
+        Ok(self.status()?.schedule.filter(|schedule| !schedule.uri.is_empty()))
     }
 
     pub(super) fn set_schedule(
@@ -199,32 +202,7 @@ impl Checkpointer {
 
     /// Returns the location of the job's periodic checkpoints, which an operator may have set.
     fn periodic_location(&self) -> crate::Result<Option<String>> {
-        let schedule = self.schedule()?;
-        let periodic = schedule.filter(|schedule| schedule.every_epochs != best::NEVER_EPOCHS);
-        Ok(periodic.map(|schedule| schedule.uri))
-    }
-
-    /// Returns the location that the job was restored from, if that has made the job its writer.
-    /// Otherwise it warns if the job was restored, because that checkpoint can be restored again.
-    fn restored_location(&self) -> crate::Result<Option<String>> {
-        let state = self.connection.session().state();
-        let Some(restore) = &state.view.requests.restore else { return Ok(None) };
-        let cluster = self.connection.cluster();
-        let checkpoints = cluster.coordinators().checkpoints(state.view.job);
-        let (checkpoints, _) = cluster.block_on(checkpoints)??;
-        let is_writer = checkpoints.location(&restore.uri).is_some_and(|own| own.writer_epoch != 0);
-        // That is the default location of the best model, from which no run resumes.
-        let is_scheduled = checkpoints.schedule.is_some_and(|own| own.uri == restore.uri);
-        if is_writer && !is_scheduled {
-            return Ok(Some(restore.uri.clone()));
-        }
-        tracing::warn!(
-            "job {:?} has no checkpoint schedule and was not saved, so a run that resumes it lacks \
-             the latest changes; save it, or set {}",
-            self.connection.job_name(),
-            Setting::Checkpoints
-        );
-        Ok(None)
+        Ok(periodic_uri(&self.status()?).map(String::from))
     }
 
     /// Takes a checkpoint where the job's next run would resume, and returns its name. That is the
@@ -234,17 +212,27 @@ impl Checkpointer {
     /// # Errors
     /// Fails as [`Checkpointer::save`] does.
     pub fn save_periodic(&self) -> crate::Result<Option<String>> {
-        let uri = match self.periodic_location()? {
-            None => self.restored_location()?,
-            periodic => periodic,
+        let status = self.status()?;
+        let state = self.connection.session().state();
+        let origin = state.view.requests.restore.as_ref().map(|restore| restore.uri.as_str());
+        let own_origin = origin.filter(|uri| can_resume_from(&status, uri));
+        let Some(uri) = periodic_uri(&status).or(own_origin) else {
+            if origin.is_some() {
+                tracing::warn!(
+                    "job {:?} has no checkpoint schedule and was not saved, so a run that resumes \
+                     it lacks the latest changes; save it, or set {}",
+                    self.connection.job_name(),
+                    Setting::Checkpoints
+                );
+            }
+            return Ok(None);
         };
-        let Some(uri) = uri else { return Ok(None) };
         let cluster = self.connection.cluster();
         let job = self.connection.session().job();
         Ok(Some(cluster.block_on(save(
             cluster.coordinators(),
             job,
-            &uri,
+            uri,
             CheckpointOrigin::Automatic,
         ))??))
     }
@@ -285,6 +273,18 @@ impl Checkpointer {
             }
         }
     }
+}
+
+fn periodic_uri(status: &v1::JobCheckpoints) -> Option<&str> {
+    let schedule = status.schedule.as_ref().filter(|own| own.every_epochs != best::NEVER_EPOCHS);
+    schedule.map(|own| own.uri.as_str()).filter(|uri| !uri.is_empty())
+}
+
+/// Returns true if a job without periodic checkpoints is the writer of `uri`. If it has a schedule
+/// there, that is the default location of the best model, from which no run resumes.
+fn can_resume_from(status: &v1::JobCheckpoints, uri: &str) -> bool {
+    status.location(uri).is_some_and(|own| own.writer_epoch != 0)
+        && status.schedule.as_ref().is_none_or(|own| own.uri != uri)
 }
 
 /// Returns true if `psctl run` or torchrun has started workers on other nodes too.
