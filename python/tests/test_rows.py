@@ -104,14 +104,14 @@ def test_open_round_loses_the_deleted_rows(cluster, job):
 
     def work(own, barrier):
         counter = Counter(own)
-        barrier.wait()
-        counter.push()
-        counter.optimizer.zero_grad()
-        (counter.unused.sum() - counter.table(torch.as_tensor(KEYS)).sum()).backward()
-        barrier.wait()
-        if own is job:
-            delete_from_outside(cluster, job, GONE)
-        counter.optimizer.step()
+        for step in range(2):
+            counter.optimizer.zero_grad()
+            (counter.unused.sum() - counter.table(torch.as_tensor(KEYS)).sum()).backward()
+            # A worker takes part in rounds from its first lookup.
+            barrier.wait()
+            if step == 1 and own is job:
+                delete_from_outside(cluster, job, GONE)
+            counter.optimizer.step()
 
     in_two_workers(cluster, job, work)
     assert stored(job) == REST
