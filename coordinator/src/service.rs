@@ -39,6 +39,7 @@ use crate::leader::{ownership, restore, store_checks};
 use crate::raft::grpc_status::{self, mismatch};
 use crate::raft::peers::Group;
 use crate::raft::{self, Handle};
+use crate::state::command::saving::LocationChange;
 use crate::state::command::{self, Body, COMMAND_BYTES_MAX, SessionList};
 use crate::state::{Cluster, Reply, ServerStatus};
 use cluster::checkpoint_problem;
@@ -649,7 +650,13 @@ impl Coordinator for Service {
             restore.ok_or_else(|| Invalid::new("job", "was not restored under its name"))?;
         self.writable(&restore.uri)?;
         let recorded = ownership::record_restore(&self.handle, job, restore, request.is_chosen);
-        recorded.await.map(Response::new).map_err(|failure| self.failure(failure))
+        let recorded = recorded.await.map_err(|failure| self.failure(failure))?;
+        if !recorded.is_outdated {
+            let noted =
+                ownership::update(&self.handle, id, &restore.uri, LocationChange::Resumes(()));
+            noted.await.map_err(|failure| self.failure(failure))?;
+        }
+        Ok(Response::new(recorded))
     }
 
     async fn restore_job(

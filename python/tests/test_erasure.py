@@ -1,5 +1,6 @@
 """Erases users from a job, its checkpoints and its model servers, and searches for their keys."""
 
+import copy
 import json
 import re
 import threading
@@ -255,17 +256,44 @@ def test_a_deletion_from_a_restored_job_is_saved(tmp_path, interface):
 
 
 @pytest.mark.usefixtures("without_network")
-def test_a_deletion_warns_if_a_restore_would_undo_it(tmp_path, caplog):
-    location = tmp_path / "checkpoints"
+@pytest.mark.parametrize("source", ["own location", "another location", "state dict"])
+def test_a_deletion_is_saved_after_a_further_restore(tmp_path, source):
+    location, other = tmp_path / "checkpoints", tmp_path / "other"
     with Cluster(tmp_path) as cluster:
-        job = cluster.connection.job(JOB)
-        Visits(job).learn({"user": ["ada", "alan"]})
-        assert job.table("user").delete(["alan"]) == 1
-        assert "was not saved" not in caplog.text
-        job.restore(job.save(location), location)
+        with cluster.job(location) as job:
+            Visits(job).learn_and_save({"user": ["ada", "alan"]})
+        cluster.connection.delete_job(JOB)
+        cluster.psctl("checkpoint", "restore", str(location), JOB)
+        with cluster.connection.job(JOB, fresh=False) as job:
+            model = Visits(job)
+            for turn in range(2):
+                if source == "state dict":
+                    job.save(other)
+                    state = copy.deepcopy(model.state_dict())
+                    model.learn({"user": ["grace"] * (1 + turn)})
+                    model.load_state_dict(state)
+                else:
+                    place = location if source == "own location" else other
+                    job.restore(job.save(place), place)
+            assert job.table("user").delete(["ada"]) == 1
+        cluster.connection.delete_job(JOB)
+        with cluster.job(location) as job:
+            assert stored(job, "user") == keys_of(["alan"]).tolist()
+
+
+@pytest.mark.usefixtures("without_network")
+def test_a_deletion_takes_no_location_from_another_cluster(tmp_path):
+    location, other = tmp_path / "checkpoints", tmp_path / "other"
+    with Cluster(tmp_path) as first, Cluster(tmp_path) as second:
+        with second.job(location) as job:
+            Visits(job).learn_and_save({"user": ["ada", "alan"]})
+        first.psctl("checkpoint", "restore", str(location), JOB)
+        second.psctl("checkpoint", "restore", str(location), JOB, "--replace", "--yes")
         saved = names(location)
-        assert job.table("user").delete(["ada"]) == 1
-        assert "was not saved" in caplog.text
+        with first.connection.job(JOB, fresh=False) as job:
+            job.restore(job.save(other), other)
+            with pytest.raises(downpour.ClusterError, match="taken over"):
+                job.table("user").delete(["ada"])
         assert names(location) == saved
 
 

@@ -181,6 +181,7 @@ fn without_files(checkpoints: &v1::JobCheckpoints) -> v1::JobCheckpoints {
     v1::JobCheckpoints {
         current_at_restore: checkpoints.current_at_restore.clone(),
         is_as_restored: checkpoints.is_as_restored,
+        resume_uri: checkpoints.resume_uri.clone(),
         open,
         complete: checkpoints.complete.clone(),
         failed: checkpoints.failed.clone(),

@@ -259,9 +259,8 @@ impl State {
             let problem = format!("job {:?} was deleted before it could be replaced", spec.name);
             return Err(Rejection::Conflict(problem));
         }
-        // The restored job inherits the checkpoint schedule and pause of the job that it replaces.
         let paused = same.is_some_and(|job| job.view.requests.paused);
-        let schedule = same.and_then(|job| job.checkpoints.schedule.clone());
+        let inherited = same.map(|job| job.inherited_checkpoints(&request.uri));
         let replaced = same.map(|job| job.view.job);
         self.check_pinned(&CheckpointRef::new(&request.uri, &*request.job, &*request.checkpoint))?;
         let shards = spec.shards as usize;
@@ -316,10 +315,9 @@ impl State {
             claims: Arc::new(claims),
             fresh_start: None,
             checkpoints: v1::JobCheckpoints {
-                schedule,
                 current_at_restore,
                 is_as_restored: true,
-                ..v1::JobCheckpoints::default()
+                ..inherited.unwrap_or_default()
             },
             rollback_progress: RollbackProgress::default(),
         };

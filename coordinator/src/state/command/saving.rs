@@ -72,7 +72,7 @@ pub struct UpdateLocation {
     pub job: u64,
     #[prost(string, tag = "2")]
     pub uri: String,
-    #[prost(oneof = "LocationChange", tags = "3, 4, 5")]
+    #[prost(oneof = "LocationChange", tags = "3, 4, 5, 6")]
     pub change: Option<LocationChange>,
 }
 
@@ -88,6 +88,9 @@ pub enum LocationChange {
     /// The job has not changed since this checkpoint.
     #[prost(string, tag = "5")]
     Unchanged(String),
+    /// The job's next run resumes here.
+    #[prost(message, tag = "6")]
+    Resumes(()),
 }
 
 /// Validated form of [`BeginCheckpoint`].

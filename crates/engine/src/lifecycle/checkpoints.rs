@@ -213,20 +213,10 @@ impl Checkpointer {
     /// Fails as [`Checkpointer::save`] does.
     pub fn save_periodic(&self) -> crate::Result<Option<String>> {
         let status = self.status()?;
-        let state = self.connection.session().state();
-        let origin = state.view.requests.restore.as_ref().map(|restore| restore.uri.as_str());
-        let own_origin = origin.filter(|uri| can_resume_from(&status, uri));
-        let Some(uri) = periodic_uri(&status).or(own_origin) else {
-            if origin.is_some() {
-                tracing::warn!(
-                    "job {:?} has no checkpoint schedule and was not saved, so a run that resumes \
-                     it lacks the latest changes; save it, or set {}",
-                    self.connection.job_name(),
-                    Setting::Checkpoints
-                );
-            }
+        let uri = periodic_uri(&status).unwrap_or(&status.resume_uri);
+        if uri.is_empty() {
             return Ok(None);
-        };
+        }
         let cluster = self.connection.cluster();
         let job = self.connection.session().job();
         Ok(Some(cluster.block_on(save(
@@ -278,13 +268,6 @@ impl Checkpointer {
 fn periodic_uri(status: &v1::JobCheckpoints) -> Option<&str> {
     let schedule = status.schedule.as_ref().filter(|own| own.every_epochs != best::NEVER_EPOCHS);
     schedule.map(|own| own.uri.as_str()).filter(|uri| !uri.is_empty())
-}
-
-/// Returns true if a job without periodic checkpoints is the writer of `uri`. If it has a schedule
-/// there, that is the default location of the best model, from which no run resumes.
-fn can_resume_from(status: &v1::JobCheckpoints, uri: &str) -> bool {
-    status.location(uri).is_some_and(|own| own.writer_epoch != 0)
-        && status.schedule.as_ref().is_none_or(|own| own.uri != uri)
 }
 
 /// Returns true if `psctl run` or torchrun has started workers on other nodes too.
