@@ -90,9 +90,10 @@ def write_users(database: Database, output: Path, settings: Settings, has_past: 
     last = int(first(database, "select max(part) from events") or 0)
     own = [own for own in settings.own if own.kind != "label"]
     features = _named(settings.features("user"))
+    with_event = "replace (rank + is_chosen::int as sight)" if settings.history else ""
     for part in range(last + 1):
         query = f"""
-            select * replace (rank + is_chosen::int as sight) from timeline
+            select * {with_event} from timeline
             where seq in (select max(seq) from timeline where part <= {part} group by user)
         """
         query = add_histories(database, stored(database, "lasts", query), settings, False)

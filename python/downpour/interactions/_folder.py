@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 from downpour import _native
 from downpour.data._source import Data
 from downpour.errors import DataError, NotFoundError, UsageError
-from downpour.interactions import _database, _events, _files, _histories
+from downpour.interactions import _database, _events, _files, _histories, _negatives
 from downpour.interactions._database import Database
 from downpour.interactions._events import Split
 from downpour.interactions._schema import schema_of
@@ -178,6 +178,8 @@ def _write_day(
     _files.write_events(database, output, day, can_grow)
     _files.write_catalog(database, output, settings, split.is_by_time)
     _histories.build_timeline(database, settings)
+    if settings.negatives:
+        _negatives.find_choices(database, settings)
     has_lags = False
     if settings.task == "sequences":
         _histories.assign_targets(database, settings.history)

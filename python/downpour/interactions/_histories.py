@@ -21,13 +21,17 @@ def build_timeline(database: Database, settings: Settings) -> None:
 
     `rank` counts the chosen events in the rows above. A row may see those whose rank is at least
     its `start` and below its `sight`. Windows without partitions need no memory for a user.
+    Without histories, it is a view that has neither that order nor those columns.
     """
+    union = "from events union all by name select *, -1 as part from earlier"
+    if not settings.history:
+        database.execute(f"create view timeline as {union}")
+        return
     rank = "rowid"
     if "click" in settings.labels:
         rank = "count(if(is_chosen, 1, null)) over so_far - is_chosen::int"
     everything = "from events"
     if first(database, "select 1 from earlier"):
-        union = "from events union all by name select *, -1 as part from earlier"
         everything = stored(database, "everything", union)
     database.execute(f"""
         create table by_user as {everything} order by user, seq;

@@ -4,6 +4,18 @@ from downpour.interactions._database import Database, has_dates
 from downpour.interactions._settings import Settings
 
 
+def find_choices(database: Database, settings: Settings) -> None:
+    """Creates the table `chosen`, with the moment at which each user first chose each item.
+
+    It serves all parts, because a choice counts only for the samples from that moment on.
+    """
+    database.execute(f"""
+        create table chosen as
+        select user, item, min({settings.moment}) as since from timeline
+        where is_chosen group by all
+    """)
+
+
 def with_negatives(database: Database, samples: str, settings: Settings, part: int) -> str:
     """Returns a query for `samples` and their negatives, whose `draw` is above 0.
 
@@ -17,13 +29,13 @@ def with_negatives(database: Database, samples: str, settings: Settings, part: i
     # Unlike `hash`, this is the same in every version of DuckDB. `md5_number_lower` has the same
     # result, but takes four times as long in DuckDB 2.0.1.
     random = f"(md5_number(concat_ws(' ', {settings.seed}, seq, draw)) >> 64)::ubigint"
-    known = f"from events where part <= {part} union all by name from"
+    known = f"from events where part <= {part} union all by name from past"
     # The items that are on offer at a moment have the lowest numbers of its period.
     database.execute(f"""
         create or replace table offers as
         select *, row_number() over (partition by period order by since, item) - 1 as number from (
             select period, item, min({moment}) as since from (
-                select {period} + unnest({reach}) as period, item, {moment} from ({known} past)
+                select {period} + unnest({reach}) as period, item, {moment} from ({known})
             ) group by all
         );
         create or replace table sizes as
@@ -36,9 +48,6 @@ def with_negatives(database: Database, samples: str, settings: Settings, part: i
         from (select *, unnest(range(1, {settings.negatives + 1})) as draw from sized);
         create or replace table drawn as
         select draws.* exclude (period, number), item from draws join offers using (period, number);
-        create or replace table chosen as
-        select user, item, min({moment}) as since from ({known} earlier)
-        where is_chosen group by all;
         drop table sized; drop table draws
     """)
     labels = [f"0 as {own.value}" for own in settings.label_columns]
@@ -47,7 +56,7 @@ def with_negatives(database: Database, samples: str, settings: Settings, part: i
         create or replace table with_negatives as
         select drawn.* replace ({", ".join(labels)}) from drawn left join chosen using (user, item)
         where since is null or since > {moment};
-        drop table drawn; drop table chosen;
+        drop table drawn;
         insert into with_negatives by name select *, 0 as draw from ({samples})
     """)
     return "from with_negatives"
