@@ -243,7 +243,9 @@ def test_a_deletion_from_a_restored_job_is_saved(tmp_path, interface):
         job = cluster.job(location)
         Visits(job).learn_and_save({"user": ["ada", "alan", "grace"]})
         job.close()
-        restore("--replace")
+        # A job that replaced this one would inherit its schedule.
+        cluster.connection.delete_job(JOB)
+        restore()
         delete(JOB, "ada")
         # A copy under another name must not change what the original resumes from.
         saved = names(location)
@@ -253,6 +255,12 @@ def test_a_deletion_from_a_restored_job_is_saved(tmp_path, interface):
         restore("--replace")
         with downpour.connect(cluster.address) as other:
             assert stored(other.open(JOB), "user") == keys_of(["alan", "grace"]).tolist()
+        # Nor must a copy that has replaced the original.
+        cluster.psctl("checkpoint", "create", "copy", "--to", str(tmp_path / "copies"))
+        words = ["restore", str(tmp_path / "copies"), "copy", "--as", JOB, "--replace", "--yes"]
+        cluster.psctl("checkpoint", *words)
+        delete(JOB, "grace")
+        assert names(location) == saved
 
 
 @pytest.mark.usefixtures("without_network")
@@ -282,19 +290,24 @@ def test_a_deletion_is_saved_after_a_further_restore(tmp_path, source):
 
 
 @pytest.mark.usefixtures("without_network")
-def test_a_deletion_takes_no_location_from_another_cluster(tmp_path):
-    location, other = tmp_path / "checkpoints", tmp_path / "other"
+@pytest.mark.parametrize("source", ["checkpoints", "other"])
+def test_a_deletion_takes_no_location_from_another_cluster(tmp_path, source):
+    location = tmp_path / "checkpoints"
     with Cluster(tmp_path) as first, Cluster(tmp_path) as second:
         with second.job(location) as job:
             Visits(job).learn_and_save({"user": ["ada", "alan"]})
         first.psctl("checkpoint", "restore", str(location), JOB)
-        second.psctl("checkpoint", "restore", str(location), JOB, "--replace", "--yes")
-        saved = names(location)
         with first.connection.job(JOB, fresh=False) as job:
-            job.restore(job.save(other), other)
+            checkpoint = job.save(tmp_path / source)
+            second.psctl("checkpoint", "restore", str(location), JOB, "--replace", "--yes")
+            saved = names(location)
+            job.restore(checkpoint, tmp_path / source)
             with pytest.raises(downpour.ClusterError, match="taken over"):
                 job.table("user").delete(["ada"])
         assert names(location) == saved
+        first.psctl("checkpoint", "restore", str(location), JOB, "--replace", "--yes")
+        first.psctl("table", "delete", JOB, "user", "ada", "--yes")
+        assert names(location) != saved
 
 
 @pytest.mark.usefixtures("without_network")

@@ -104,6 +104,10 @@ pub(crate) async fn acquire(
     let known = job.checkpoints.location(uri).filter(|location| location.writer_epoch > 0);
     let restored = job.restored_from(uri).and_then(|name| CheckpointName::new(name).ok());
     let may_be_outdated = restored.is_some() && !matches!(takeover, Takeover::Restore(_));
+    // A program that restores a job asks for no location but that of its schedule.
+    let is_inherited = job.checkpoints.resume_uri == uri
+        && !matches!(takeover, Takeover::Restore(_))
+        && job.checkpoints.schedule.as_ref().is_none_or(|schedule| schedule.uri != uri);
     let takeover = restored.map_or(takeover, Takeover::Restore);
     let mut attempts = 0;
     let ownership = loop {
@@ -114,7 +118,7 @@ pub(crate) async fn acquire(
                 return Err(Failure::NoJob(id));
             }
             Some(other)
-                if known.is_some()
+                if (known.is_some() || is_inherited)
                     && other.writer.cluster != writer.cluster
                     && !planted(Bug::KeepWritingAfterTakeover) =>
             {

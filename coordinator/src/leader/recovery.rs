@@ -249,7 +249,8 @@ async fn roll_back(
                 temporary: job.view.requests.temporary,
                 ..v1::RestoreJobRequest::default()
             };
-            let (command, _) = Box::pin(restore::command(handle, liveness, request)).await?;
+            let (mut command, _) = Box::pin(restore::command(handle, liveness, request)).await?;
+            command.resume_uri.clone_from(&job.checkpoints.resume_uri);
             handle.propose(Body::RestoreJob(command)).await?;
             return Ok(());
         }

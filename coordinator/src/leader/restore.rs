@@ -163,6 +163,7 @@ pub async fn command(
         consistency: Some((&consistency).into()),
         life: manifest.life.clone(),
         current_at_restore,
+        resume_uri: String::new(),
         temporary,
     };
     Ok((command, manifest.checkpoint.clone()))

@@ -163,7 +163,10 @@ impl Service {
     ) -> Result<(), Status> {
         self.check_restore(caller, &source)?;
         let prepared = Box::pin(restore::command(&self.handle, &self.liveness, source)).await;
-        let (restore, checkpoint) = prepared.map_err(|failure| self.failure(failure))?;
+        let (mut restore, checkpoint) = prepared.map_err(|failure| self.failure(failure))?;
+        if let Some(job) = situation.job {
+            restore.resume_uri.clone_from(&job.checkpoints.resume_uri);
+        }
         let command = ReplaceJob { restore: Some(Box::new(restore)), ..situation.as_seen() };
         self.propose(Body::ReplaceJob(command)).await?;
         info!(name = situation.wire.name, %checkpoint, "restoring job from checkpoint");

@@ -228,6 +228,7 @@ impl State {
             life,
             temporary,
             current_at_restore,
+            resume_uri,
         } = job_restore;
         let same = self.cluster.jobs.values().find(|job| job.view.spec.name == spec.name);
         if let Some(job) = same {
@@ -259,8 +260,9 @@ impl State {
             let problem = format!("job {:?} was deleted before it could be replaced", spec.name);
             return Err(Rejection::Conflict(problem));
         }
+        // The restored job inherits the checkpoint schedule and pause of the job that it replaces.
         let paused = same.is_some_and(|job| job.view.requests.paused);
-        let inherited = same.map(|job| job.inherited_checkpoints(&request.uri));
+        let schedule = same.and_then(|job| job.checkpoints.schedule.clone());
         let replaced = same.map(|job| job.view.job);
         self.check_pinned(&CheckpointRef::new(&request.uri, &*request.job, &*request.checkpoint))?;
         let shards = spec.shards as usize;
@@ -315,9 +317,11 @@ impl State {
             claims: Arc::new(claims),
             fresh_start: None,
             checkpoints: v1::JobCheckpoints {
+                schedule,
                 current_at_restore,
                 is_as_restored: true,
-                ..inherited.unwrap_or_default()
+                resume_uri,
+                ..v1::JobCheckpoints::default()
             },
             rollback_progress: RollbackProgress::default(),
         };

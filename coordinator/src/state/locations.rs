@@ -60,29 +60,9 @@ impl State {
 }
 
 impl Job {
-    /// Returns where a job that is restored from `source` in place of this one goes on saving.
-    pub(super) fn inherited_checkpoints(&self, source: &str) -> v1::JobCheckpoints {
-        let v1::JobCheckpoints { schedule, resume_uri, .. } = &self.checkpoints;
-        // A restore takes back its source and the location of its schedule, but no other one.
-        let is_taken_back =
-            resume_uri == source || schedule.as_ref().is_some_and(|own| own.uri == *resume_uri);
-        let ownership = self.checkpoints.location(resume_uri).filter(|_| !is_taken_back);
-        let ownership = ownership.map(|own| v1::CheckpointLocation {
-            complete: None,
-            failed: None,
-            ..own.clone()
-        });
-        v1::JobCheckpoints {
-            schedule: schedule.clone(),
-            resume_uri: resume_uri.clone(),
-            locations: Vec::from_iter(ownership),
-            ..v1::JobCheckpoints::default()
-        }
-    }
-
     /// Returns the record of a location, which becomes the most recently used one.
     pub(super) fn location_mut(&mut self, uri: &str) -> &mut v1::CheckpointLocation {
-        let v1::JobCheckpoints { locations, schedule, resume_uri, .. } = &mut self.checkpoints;
+        let v1::JobCheckpoints { locations, schedule, .. } = &mut self.checkpoints;
         let location = match locations.iter().position(|location| location.uri == uri) {
             Some(position) => locations.remove(position),
             None => v1::CheckpointLocation { uri: uri.into(), ..Default::default() },
@@ -90,9 +70,9 @@ impl Job {
         // A job that forgot a location could take it from its successor, so these stay.
         let scheduled = schedule.as_ref().map(|schedule| &schedule.uri);
         let restored = self.view.requests.restore.as_ref().map(|restore| &restore.uri);
-        let kept = [scheduled, restored, Some(&*resume_uri)];
-        let is_unused =
-            |other: &v1::CheckpointLocation| !other.taken_over && !kept.contains(&Some(&other.uri));
+        let is_unused = |other: &v1::CheckpointLocation| {
+            !other.taken_over && ![scheduled, restored].contains(&Some(&other.uri))
+        };
         if locations.len() >= LOCATIONS_MAX
             && let Some(unused) = locations.iter().rposition(is_unused)
         {

@@ -49,6 +49,9 @@ pub struct RestoreJob {
     /// See [`v1::JobCheckpoints`].
     #[prost(string, tag = "113")]
     pub current_at_restore: String,
+    /// See [`v1::JobCheckpoints`]. An operator's restore starts without one.
+    #[prost(string, tag = "114")]
+    pub resume_uri: String,
 }
 
 /// Validated form of [`RestoreJob`].
@@ -69,6 +72,7 @@ pub struct JobRestore {
     pub life: String,
     pub temporary: bool,
     pub current_at_restore: String,
+    pub resume_uri: String,
 }
 
 impl TryFrom<RestoreJob> for JobRestore {
@@ -91,6 +95,7 @@ impl TryFrom<RestoreJob> for JobRestore {
             life,
             temporary,
             current_at_restore,
+            resume_uri,
         } = restore;
         bounded("life", &life, TEXT_BYTES_MAX)?;
         bounded("current_at_restore", &current_at_restore, TEXT_BYTES_MAX)?;
@@ -121,6 +126,7 @@ impl TryFrom<RestoreJob> for JobRestore {
             life,
             temporary,
             current_at_restore,
+            resume_uri,
         })
     }
 }

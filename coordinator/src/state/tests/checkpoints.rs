@@ -145,6 +145,7 @@ pub(super) fn restore_command(name: &str, replace: bool) -> Command {
         life: "restored".into(),
         temporary: false,
         current_at_restore: String::new(),
+        resume_uri: String::new(),
     })
 }
 
